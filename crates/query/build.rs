@@ -10,9 +10,9 @@ use std::path::PathBuf;
 
 use prost::Message as _;
 
-const STANDING: &str = r#"#[serde(serialize_with = "crate::answer::serialize_standing")]"#;
-const LB: &str = r#"#[serde(rename = "lb")]"#;
-const PROBLEMS: &str = r#"#[serde(serialize_with = "crate::problem::serialize_problems", skip_serializing_if = "Vec::is_empty")]"#;
+const STANDING_ATTRIBUTE: &str = r#"#[serde(serialize_with = "crate::answer::serialize_standing")]"#;
+const LB_ATTRIBUTE: &str = r#"#[serde(rename = "lb")]"#;
+const PROBLEMS_ATTRIBUTE: &str = r#"#[serde(serialize_with = "crate::problem::serialize_problems", skip_serializing_if = "Vec::is_empty")]"#;
 
 fn main() -> Result<(), Box<dyn Error>> {
     let root = PathBuf::from("../../proto");
@@ -24,14 +24,14 @@ fn main() -> Result<(), Box<dyn Error>> {
         .compile_well_known_types(true)
         // Keep the released JSON field names and values.
         .message_attribute("CheckAnswer", "#[derive(serde::Serialize)]")
-        .field_attribute("CheckAnswer.standing", STANDING)
-        .field_attribute("CheckAnswer.problems", PROBLEMS)
+        .field_attribute("CheckAnswer.standing", STANDING_ATTRIBUTE)
+        .field_attribute("CheckAnswer.problems", PROBLEMS_ATTRIBUTE)
         .message_attribute("PerformanceDatum", "#[derive(serde::Serialize)]")
         .message_attribute("NodeVerdict", "#[derive(serde::Serialize)]")
-        .field_attribute("NodeVerdict.standing", STANDING)
-        .field_attribute("NodeVerdict.node_id", LB)
+        .field_attribute("NodeVerdict.standing", STANDING_ATTRIBUTE)
+        .field_attribute("NodeVerdict.node_id", LB_ATTRIBUTE)
         .message_attribute("MissingNode", "#[derive(serde::Serialize)]")
-        .field_attribute("MissingNode.node_id", LB)
+        .field_attribute("MissingNode.node_id", LB_ATTRIBUTE)
         .build_client(false)
         .build_server(false)
         .compile_fds(files)?;

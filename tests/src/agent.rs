@@ -18,8 +18,8 @@ pub const PORT: u16 = 7440;
 
 /// The contents of an agent's `agent.toml`, and how its process is launched.
 #[derive(Debug, Clone)]
-pub struct Settings {
-    pub program: PathBuf,
+pub struct AgentSettings {
+    pub binary: PathBuf,
     pub id: String,
     pub fleet: String,
     /// The address that the agent listens on and advertises.
@@ -27,36 +27,36 @@ pub struct Settings {
     /// The `IP:PORT` addresses through which the agent finds its peers.
     pub seeds: Vec<String>,
     /// The directory with the node's certificate and key.
-    pub identity: PathBuf,
+    pub identity_dir: PathBuf,
     /// The directory for the agent's configuration, log and data.
     pub home: PathBuf,
     /// Additional lines for the `[haproxy]` section.
-    pub haproxy: Vec<String>,
+    pub haproxy_lines: Vec<String>,
     /// Additional TOML sections, each including its header.
-    pub parts: Vec<String>,
+    pub extra_sections: Vec<String>,
     /// A wrapper command, with arguments, that launches the binary. If empty, the binary is run directly.
     pub launcher: Vec<String>,
     /// Additional environment variables.
     pub environment: BTreeMap<String, String>,
 }
 
-impl Settings {
-    pub fn file(&self) -> PathBuf {
+impl AgentSettings {
+    pub fn config_path(&self) -> PathBuf {
         self.home.join("agent.toml")
     }
 
-    pub fn log(&self) -> PathBuf {
+    pub fn log_path(&self) -> PathBuf {
         self.home.join("agent.log")
     }
 
-    pub fn write(&self) {
+    pub fn write_config(&self) {
         let quoted: Vec<_> = self.seeds.iter().map(|seed| format!("{seed:?}")).collect();
         let Self {
             id,
             fleet,
             address,
             home,
-            identity,
+            identity_dir: identity,
             ..
         } = self;
         let text = format!(
@@ -65,21 +65,21 @@ impl Settings {
              [haproxy]\ncertificate_dir = {:?}\nruntime_dir = {:?}\n{}\n\n\
              [log]\nformat = \"text\"\nfilter = \"info\"\n\n{}\n",
             quoted.join(", "),
-            self.data(),
+            self.data_dir(),
             identity.join("ca.pem"),
             identity.join("cert.pem"),
             identity.join("key.pem"),
             home.join("certificates"),
             home.join("run"),
-            self.haproxy.join("\n"),
-            self.parts.join("\n"),
+            self.haproxy_lines.join("\n"),
+            self.extra_sections.join("\n"),
         );
         fs::create_dir_all(home.join("certificates")).expect("certificate directory should be created");
-        fs::write(self.file(), text).expect("agent.toml should be writable");
+        fs::write(self.config_path(), text).expect("agent.toml should be writable");
     }
 
     /// Returns the directory of the store and other persistent state.
-    pub fn data(&self) -> PathBuf {
+    pub fn data_dir(&self) -> PathBuf {
         self.home.join("data")
     }
 
@@ -88,15 +88,15 @@ impl Settings {
         let mut command = match self.launcher.split_first() {
             Some((launcher, arguments)) => {
                 let mut command = Command::new(launcher);
-                command.args(arguments).arg(&self.program);
+                command.args(arguments).arg(&self.binary);
                 command
             }
-            None => Command::new(&self.program),
+            None => Command::new(&self.binary),
         };
         command
             .arg("agent")
             .arg("--config")
-            .arg(self.file())
+            .arg(self.config_path())
             .envs(&self.environment)
             .env("NO_COLOR", "1");
         command
@@ -107,17 +107,17 @@ impl Settings {
 #[derive(Debug)]
 pub struct Agent {
     child: Child,
-    log: PathBuf,
+    log_path: PathBuf,
 }
 
 impl Agent {
     /// Writes the configuration and starts the agent in `namespace`.
-    pub fn start(namespace: &Namespace, settings: &Settings) -> Self {
-        settings.write();
+    pub fn start(namespace: &Namespace, settings: &AgentSettings) -> Self {
+        settings.write_config();
         let log = OpenOptions::new()
             .create(true)
             .append(true)
-            .open(settings.log())
+            .open(settings.log_path())
             .expect("agent log should be writable");
         let mut command = settings.command();
         command
@@ -126,7 +126,7 @@ impl Agent {
             .stderr(log);
         Self {
             child: namespace.spawn(&mut command),
-            log: settings.log(),
+            log_path: settings.log_path(),
         }
     }
 
@@ -139,7 +139,7 @@ impl Agent {
     }
 
     /// Returns the exit status, or `None` if the agent is still running.
-    pub fn ended(&mut self) -> Option<ExitStatus> {
+    pub fn exit_status(&mut self) -> Option<ExitStatus> {
         self.child.try_wait().expect("waiting for the child should succeed")
     }
 
@@ -155,12 +155,12 @@ impl Agent {
         wait_for(
             "the agent exits after SIGTERM",
             Duration::from_secs(20),
-            || self.ended().ok_or("still running"),
+            || self.exit_status().ok_or("still running"),
         )
     }
 
     /// Sends SIGSTOP and waits until the process has stopped.
-    pub fn stop(&self) {
+    pub fn suspend(&self) {
         self.process().signal(Signal::STOP);
         wait_until("the process stops", Duration::from_secs(5), || {
             is_stopped(self.child.id())
@@ -168,12 +168,12 @@ impl Agent {
     }
 
     /// Sends SIGCONT.
-    pub fn go_on(&self) {
+    pub fn resume(&self) {
         self.process().signal(Signal::CONT);
     }
 
     pub fn log_tail(&self, lines: usize) -> String {
-        log_tail(&self.log, lines)
+        log_tail(&self.log_path, lines)
     }
 }
 

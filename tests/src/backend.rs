@@ -16,29 +16,29 @@ use crate::request::runtime;
 /// An HTTP server with a fixed response. It keeps connections alive unless the client sends `Connection: close`, and
 /// stops on drop.
 #[derive(Debug)]
-pub struct Backend {
+pub struct BackendServer {
     address: SocketAddr,
     stop: Option<oneshot::Sender<()>>,
     thread: Option<JoinHandle<()>>,
 }
 
-impl Backend {
+impl BackendServer {
     /// Starts a server in `namespace` that responds with `name`. The server is listening when this returns.
     pub fn start(namespace: &Namespace, address: SocketAddr, name: &str) -> Self {
-        Self::slow(namespace, address, name, Duration::ZERO)
+        Self::start_with_delay(namespace, address, name, Duration::ZERO)
     }
 
     /// Starts a server that delays each response by `delay`.
-    pub fn slow(namespace: &Namespace, address: SocketAddr, name: &str, delay: Duration) -> Self {
+    pub fn start_with_delay(namespace: &Namespace, address: SocketAddr, name: &str, delay: Duration) -> Self {
         let response = format!(
             "HTTP/1.1 200 OK\r\nContent-Length: {}\r\n\r\n{name}",
             name.len()
         );
-        Self::answering(namespace, address, response, delay)
+        Self::start_with_response(namespace, address, response, delay)
     }
 
     /// Starts a server that sends `response` verbatim after `delay`.
-    pub fn answering(
+    pub fn start_with_response(
         namespace: &Namespace,
         address: SocketAddr,
         response: String,
@@ -50,7 +50,7 @@ impl Backend {
             .set_nonblocking(true)
             .expect("listener should support non-blocking mode");
         let (stop, stopped) = oneshot::channel();
-        let thread = namespace.thread(move || {
+        let thread = namespace.spawn_thread(move || {
             runtime().block_on(async {
                 let listener =
                     TcpListener::from_std(listener).expect("listener should register with the runtime");
@@ -72,7 +72,7 @@ impl Backend {
     }
 }
 
-impl Drop for Backend {
+impl Drop for BackendServer {
     fn drop(&mut self) {
         drop(self.stop.take());
         if let Some(thread) = self.thread.take() {
@@ -87,13 +87,13 @@ async fn serve(listener: TcpListener, response: Arc<[u8]>, delay: Duration) {
             let response = Arc::clone(&response);
             tokio::spawn(async move {
                 // The client may disconnect at any time.
-                let _ = converse(stream, &response, delay).await;
+                let _ = serve_connection(stream, &response, delay).await;
             });
         }
     }
 }
 
-async fn converse(mut stream: TcpStream, response: &[u8], delay: Duration) -> std::io::Result<()> {
+async fn serve_connection(mut stream: TcpStream, response: &[u8], delay: Duration) -> std::io::Result<()> {
     let _ = stream.set_nodelay(true);
     let (mut pending, mut buffer) = (Vec::new(), [0_u8; 4096]);
     loop {

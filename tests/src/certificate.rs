@@ -4,19 +4,19 @@ use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 
-use crate::client::Client;
+use crate::client::CliClient;
 use crate::namespace::Namespace;
 
 /// A server certificate with its chain and key on disk. It is unrelated to the fleet's own CA.
 #[derive(Debug)]
-pub struct Certificate {
+pub struct TestCertificate {
     directory: PathBuf,
 }
 
-impl Certificate {
+impl TestCertificate {
     /// Generates a certificate for `name` in `directory`, signed by a new CA. `key_type` is a value such as `rsa:2048`
     /// or `ec:prime256v1`.
-    pub fn make(directory: PathBuf, name: &str, key_type: &str) -> Self {
+    pub fn generate(directory: PathBuf, name: &str, key_type: &str) -> Self {
         let generate_key = |file: &str, key_type: &str| {
             let option = match key_type.split_once(':') {
                 Some(("rsa", bits)) => ["RSA".to_owned(), format!("rsa_keygen_bits:{bits}")],
@@ -75,23 +75,23 @@ impl Certificate {
     }
 
     /// Reuses the certificate in `directory`, or generates it on the first call.
-    pub fn once(directory: PathBuf, name: &str, key_type: &str) -> Self {
+    pub fn load_or_generate(directory: PathBuf, name: &str, key_type: &str) -> Self {
         match directory.join("cert.pem").exists() {
             true => Self { directory },
-            false => Self::make(directory, name, key_type),
+            false => Self::generate(directory, name, key_type),
         }
     }
 
     /// Issues an expired certificate for the same key and returns its path.
-    pub fn expired(&self) -> String {
+    pub fn issue_expired(&self) -> String {
         let arguments = ["x509", "-req", "-in", "request.pem", "-CA", "chain.pem"];
         let signing_arguments = ["-CAkey", "ca-key.pem", "-days", "-1", "-out", "expired.pem"];
         openssl(&self.directory, &[&arguments[..], &signing_arguments[..]].concat());
-        self.file("expired.pem")
+        self.path("expired.pem")
     }
 
     /// Returns the path of `cert.pem`, `chain.pem` or `key.pem`.
-    pub fn file(&self, name: &str) -> String {
+    pub fn path(&self, name: &str) -> String {
         let path = self.directory.join(name);
         path.to_str()
             .expect("path should be UTF-8")
@@ -100,14 +100,14 @@ impl Certificate {
 
     /// Returns the certificate, chain and key as one PEM bundle for HAProxy.
     pub fn pem(&self) -> String {
-        let read = |name: &str| std::fs::read_to_string(self.file(name)).expect("PEM file should be readable");
+        let read = |name: &str| std::fs::read_to_string(self.path(name)).expect("PEM file should be readable");
         ["cert.pem", "chain.pem", "key.pem"].map(read).concat()
     }
 }
 
 /// Returns the common name of the certificate served at `address`, if there is one.
-pub fn shown(client: &Client<'_>, namespace: &Namespace, address: SocketAddr) -> Option<String> {
-    let output = told(client, namespace, address);
+pub fn served_common_name(client: &CliClient<'_>, namespace: &Namespace, address: SocketAddr) -> Option<String> {
+    let output = s_client_output(client, namespace, address);
     let line = output
         .lines()
         .find_map(|line| line.strip_prefix("subject="))?;
@@ -116,13 +116,13 @@ pub fn shown(client: &Client<'_>, namespace: &Namespace, address: SocketAddr) ->
 }
 
 /// Returns the PEM body of the certificate served at `address`, if its issuer name contains `issuer`.
-pub fn pem_issued(
-    client: &Client<'_>,
+pub fn served_pem_from_issuer(
+    client: &CliClient<'_>,
     namespace: &Namespace,
     address: SocketAddr,
     issuer: &str,
 ) -> Option<String> {
-    let output = told(client, namespace, address);
+    let output = s_client_output(client, namespace, address);
     let line = output.lines().find(|line| line.starts_with("issuer="))?;
     let issuer_matches = line.contains(issuer);
     let (_, pem) = output.split_once("-----BEGIN CERTIFICATE-----")?;
@@ -131,14 +131,14 @@ pub fn pem_issued(
 }
 
 /// Returns the output of `openssl s_client` for `address`.
-fn told(client: &Client<'_>, namespace: &Namespace, address: SocketAddr) -> String {
-    let client = Client {
+fn s_client_output(client: &CliClient<'_>, namespace: &Namespace, address: SocketAddr) -> String {
+    let client = CliClient {
         namespace: Some(namespace),
         ..client.clone()
     };
     let mut command = Command::new("openssl");
     command.args(["s_client", "-connect", &address.to_string()]);
-    client.finish(command).stdout
+    client.run_command(command).stdout
 }
 
 fn openssl(directory: &Path, arguments: &[&str]) {

@@ -7,30 +7,30 @@ use std::process::{Command, Stdio};
 use std::time::{Duration, Instant};
 
 use hafleet_api::v1;
-use hafleet_identity::{Credentials, Expected, IdentityFiles, connect};
+use hafleet_identity::{Credentials, ExpectedPeer, IdentityFiles, connect};
 use serde::de::DeserializeOwned;
 use tokio::time::timeout;
 use tonic::Response;
 
-use crate::deadline::pause;
-use crate::machine::hafleet;
+use crate::deadline::poll_delay;
+use crate::host::hafleet_binary;
 use crate::namespace::Namespace;
 use crate::request::runtime;
-use crate::scratch::Scratch;
+use crate::scratch::ScratchDir;
 
 /// The timeout of a `hafleet` command. It allows for a command that uses a browser on a busy host, which has its own
 /// timeout for each step.
-const LIMIT: Duration = Duration::from_secs(210);
+const CLI_TIMEOUT: Duration = Duration::from_secs(210);
 
 /// The timeout of any other program, which may drive a whole test on a busy host.
-const DRIVE_LIMIT: Duration = Duration::from_secs(200);
+const PROGRAM_TIMEOUT: Duration = Duration::from_secs(200);
 
 /// The timeout of a status request to one agent.
-const STATUS_LIMIT: Duration = Duration::from_secs(10);
+const STATUS_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// The namespace, endpoints and identity with which commands run.
 #[derive(Debug, Clone)]
-pub struct Client<'a> {
+pub struct CliClient<'a> {
     /// The namespace to run in, or `None` for the host's network.
     pub namespace: Option<&'a Namespace>,
     /// The agents to try, in order.
@@ -38,18 +38,18 @@ pub struct Client<'a> {
     /// The directory of the caller's certificate.
     pub identity: Option<PathBuf>,
     /// The directory for the commands' input and output files.
-    pub scratch: &'a Scratch,
+    pub scratch: &'a ScratchDir,
 }
 
-impl Client<'_> {
+impl CliClient<'_> {
     /// Runs `hafleet` with `arguments`, the endpoints and the identity, and waits for it to exit.
-    pub fn run(&self, arguments: &[&str]) -> Finished {
+    pub fn run(&self, arguments: &[&str]) -> CommandOutput {
         self.run_with(arguments, |_| {})
     }
 
     /// Like [`Self::run`], but lets `adjust` modify the command first.
-    pub fn run_with(&self, arguments: &[&str], adjust: impl FnOnce(&mut Command)) -> Finished {
-        let mut command = Command::new(hafleet());
+    pub fn run_with(&self, arguments: &[&str], adjust: impl FnOnce(&mut Command)) -> CommandOutput {
+        let mut command = Command::new(hafleet_binary());
         command
             .args(arguments)
             .env_remove("HAFLEET_ENDPOINT")
@@ -61,15 +61,15 @@ impl Client<'_> {
             command.arg("--identity").arg(identity);
         }
         adjust(&mut command);
-        self.finish_within(command, LIMIT)
+        self.run_with_timeout(command, CLI_TIMEOUT)
     }
 
     /// Runs an arbitrary command in the client's namespace and waits for it to exit.
-    pub fn finish(&self, command: Command) -> Finished {
-        self.finish_within(command, DRIVE_LIMIT)
+    pub fn run_command(&self, command: Command) -> CommandOutput {
+        self.run_with_timeout(command, PROGRAM_TIMEOUT)
     }
 
-    fn finish_within(&self, mut command: Command, timeout: Duration) -> Finished {
+    fn run_with_timeout(&self, mut command: Command, timeout: Duration) -> CommandOutput {
         let (stdout_path, stderr_path) = (
             self.scratch.new_path("stdout"),
             self.scratch.new_path("stderr"),
@@ -92,17 +92,17 @@ impl Client<'_> {
                     let _ = child.kill();
                     break child.wait().expect("waiting for the killed child should succeed");
                 }
-                None => pause(),
+                None => poll_delay(),
             }
         };
         let read =
             |path: &Path| String::from_utf8_lossy(&fs::read(path).unwrap_or_default()).into_owned();
-        let output = Finished {
+        let output = CommandOutput {
             command: format!("{command:?}"),
             code: status.code(),
             stdout: read(&stdout_path),
             stderr: read(&stderr_path),
-            took: start.elapsed(),
+            elapsed: start.elapsed(),
         };
         let _ = (fs::remove_file(stdout_path), fs::remove_file(stderr_path));
         output
@@ -119,7 +119,7 @@ impl Client<'_> {
         let identity = self.identity.as_ref().ok_or("no identity was given")?;
         let files = IdentityFiles::from_directory(identity);
         let credentials = Credentials::load(&files).map_err(|error| error.to_string())?;
-        let fetch = || runtime().block_on(status(&credentials, &self.endpoints));
+        let fetch = || runtime().block_on(fetch_status(&credentials, &self.endpoints));
         match self.namespace {
             Some(namespace) => namespace.run(fetch),
             None => fetch(),
@@ -127,7 +127,7 @@ impl Client<'_> {
     }
 
     /// Runs `hafleet apply --output json` on the text `spec`, with additional `arguments`.
-    pub fn apply(&self, spec: &str, arguments: &[&str]) -> Finished {
+    pub fn apply(&self, spec: &str, arguments: &[&str]) -> CommandOutput {
         let file = self.scratch.file("spec.yaml", spec);
         let path = file.to_str().expect("path should be UTF-8");
         self.run(&[&["apply", path, "--output", "json"][..], arguments].concat())
@@ -135,14 +135,14 @@ impl Client<'_> {
 }
 
 /// Returns the fleet status from the first of `endpoints` that responds.
-async fn status(
+async fn fetch_status(
     credentials: &Credentials,
     endpoints: &[String],
 ) -> Result<v1::FleetStatus, String> {
     let mut failures = String::new();
     for endpoint in endpoints {
         let request = async {
-            let connected = connect(credentials, endpoint, Expected::AnyNode).await;
+            let connected = connect(credentials, endpoint, ExpectedPeer::AnyNode).await;
             let channel = connected.map_err(|error| error.to_string())?.channel;
             let response = hafleet_api::client(channel)
                 .get_status(v1::GetStatusRequest {})
@@ -151,10 +151,10 @@ async fn status(
                 .map(Response::into_inner)
                 .map_err(|status| status.to_string())
         };
-        match timeout(STATUS_LIMIT, request).await {
+        match timeout(STATUS_TIMEOUT, request).await {
             Ok(Ok(status)) => return Ok(status),
             Ok(Err(error)) => failures += &format!("{endpoint}: {error}\n"),
-            Err(_) => failures += &format!("{endpoint}: no response within {STATUS_LIMIT:?}\n"),
+            Err(_) => failures += &format!("{endpoint}: no response within {STATUS_TIMEOUT:?}\n"),
         }
     }
     Err(failures)
@@ -162,17 +162,17 @@ async fn status(
 
 /// The result of a command that has exited.
 #[derive(Debug, Clone)]
-pub struct Finished {
+pub struct CommandOutput {
     /// The command line, for failure messages.
     pub command: String,
     /// The exit status, or `None` if a signal terminated the command.
     pub code: Option<i32>,
     pub stdout: String,
     pub stderr: String,
-    pub took: Duration,
+    pub elapsed: Duration,
 }
 
-impl Finished {
+impl CommandOutput {
     /// Checks the exit status.
     ///
     /// # Panics
@@ -188,7 +188,7 @@ impl Finished {
     /// # Panics
     /// Panics unless it contains all `fragments`.
     #[track_caller]
-    pub fn expect_complaint(self, fragments: &[&str]) -> Self {
+    pub fn expect_stderr(self, fragments: &[&str]) -> Self {
         for fragment in fragments {
             assert!(
                 self.stderr.contains(fragment),
@@ -203,8 +203,8 @@ impl Finished {
     /// # Panics
     /// Panics unless the status is `code` and stderr contains all `fragments`.
     #[track_caller]
-    pub fn expect_refusal(self, code: i32, fragments: &[&str]) -> Self {
-        self.expect_code(code).expect_complaint(fragments)
+    pub fn expect_failure(self, code: i32, fragments: &[&str]) -> Self {
+        self.expect_code(code).expect_stderr(fragments)
     }
 
     /// Parses the standard output as JSON.
@@ -217,14 +217,14 @@ impl Finished {
     }
 }
 
-impl fmt::Display for Finished {
+impl fmt::Display for CommandOutput {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let Self {
             command,
             code,
             stdout,
             stderr,
-            took: elapsed,
+            elapsed,
         } = self;
         write!(
             f,

@@ -7,31 +7,31 @@ use std::collections::BTreeMap;
 use std::fs;
 use std::path::{Path, PathBuf};
 
-use crate::agent::Settings;
+use crate::agent::AgentSettings;
 
 /// The paths of libfaketime on Debian and Ubuntu, by architecture.
-const LIBRARIES: [&str; 2] = [
+const LIBRARY_PATHS: [&str; 2] = [
     "/usr/lib/x86_64-linux-gnu/faketime/libfaketimeMT.so.1",
     "/usr/lib/aarch64-linux-gnu/faketime/libfaketimeMT.so.1",
 ];
 /// The file in an agent's home directory that contains its offset from the host's clock.
-const FILE: &str = "clock";
+const OFFSET_FILE: &str = "clock";
 
 /// Gives the agent and its HAProxy a fake clock, initially with no offset.
-pub fn give(settings: &mut Settings) {
-    let environment = showing(&file(settings), 0);
+pub fn enable(settings: &mut AgentSettings) {
+    let environment = env_with_offset(&offset_path(settings), 0);
     settings.environment.extend(environment);
 }
 
 /// Writes the offset `seconds` to `file`, and returns the environment for a process whose clock follows that file.
-pub fn showing(file: &Path, seconds: i64) -> BTreeMap<String, String> {
-    write(file, seconds);
-    following(file)
+pub fn env_with_offset(file: &Path, seconds: i64) -> BTreeMap<String, String> {
+    write_offset(file, seconds);
+    env_for_file(file)
 }
 
 /// Returns the environment for a process that reads its clock offset from `file`, a path as that process sees it.
-pub fn following(file: &Path) -> BTreeMap<String, String> {
-    let library = LIBRARIES.iter().find(|path| Path::new(path).exists());
+pub fn env_for_file(file: &Path) -> BTreeMap<String, String> {
+    let library = LIBRARY_PATHS.iter().find(|path| Path::new(path).exists());
     let library = library.expect("libfaketime should be installed; run `make test-deps`");
     let variables = [
         ("LD_PRELOAD", (*library).to_owned()),
@@ -43,18 +43,18 @@ pub fn following(file: &Path) -> BTreeMap<String, String> {
 }
 
 /// Sets the agent's clock to `seconds` ahead of the host's clock, or behind it if negative.
-pub fn set(settings: &Settings, seconds: i64) {
-    write(&file(settings), seconds);
+pub fn set_offset(settings: &AgentSettings, seconds: i64) {
+    write_offset(&offset_path(settings), seconds);
 }
 
 /// Sets the offset of all clocks that follow `file`.
-pub fn write(file: &Path, seconds: i64) {
+pub fn write_offset(file: &Path, seconds: i64) {
     let temporary = file.with_extension("new");
     // Replace the file atomically, because processes read it concurrently.
     fs::write(&temporary, format!("{seconds:+}\n")).expect("clock offset file should be writable");
     fs::rename(&temporary, file).expect("clock offset file should be writable");
 }
 
-fn file(settings: &Settings) -> PathBuf {
-    settings.home.join(FILE)
+fn offset_path(settings: &AgentSettings) -> PathBuf {
+    settings.home.join(OFFSET_FILE)
 }

@@ -10,14 +10,14 @@ use rand::rngs::StdRng;
 use rand::{RngExt as _, SeedableRng as _};
 
 /// The number of changes in a day.
-pub const CHANGES: usize = 500;
+pub const CHANGES_PER_DAY: usize = 500;
 
 const SEED: u64 = 20_261_223;
-const SERVICES: usize = 60;
-const FEWEST: usize = 2;
+const INITIAL_SERVICES: usize = 60;
+const MIN_SERVERS: usize = 2;
 
 /// The combinations of backend settings that services share.
-const KINDS: [&str; 5] = [
+const BACKEND_PROFILES: [&str; 5] = [
     "health_check: {type: http, path: /healthz}",
     "health_check: {type: http, path: /status}, balance: leastconn, timeouts: {server: 60s}",
     "health_check: {type: http, path: /healthz}, cookie: {name: SRV}",
@@ -27,15 +27,15 @@ const KINDS: [&str; 5] = [
 
 /// A spec that evolves over the day. Each iteration applies one change and yields its description.
 #[derive(Debug)]
-pub struct Day {
-    random: StdRng,
+pub struct DailyChanges {
+    rng: StdRng,
     services: Vec<Service>,
     /// The last ID given to a service or server.
-    named: u32,
-    made: usize,
-    limit: u32,
+    last_id: u32,
+    changes_made: usize,
+    frontend_maxconn: u32,
     /// The frontend's client timeout.
-    timeout: u32,
+    timeout_secs: u32,
 }
 
 #[derive(Debug)]
@@ -45,27 +45,27 @@ struct Service {
     servers: Vec<Server>,
     /// The numbers of the `/v<N>` path prefixes that have their own route.
     paths: Vec<u32>,
-    limit: Option<u32>,
+    server_maxconn: Option<u32>,
 }
 
 #[derive(Debug)]
 struct Server {
-    number: u32,
+    id: u32,
     weight: u32,
 }
 
-impl Day {
+impl DailyChanges {
     /// Returns the spec at the start of the day.
-    pub fn begins() -> Self {
+    pub fn initial() -> Self {
         let mut day = Self {
-            random: StdRng::seed_from_u64(SEED),
+            rng: StdRng::seed_from_u64(SEED),
             services: Vec::new(),
-            named: 0,
-            made: 0,
-            limit: 5_000,
-            timeout: 30,
+            last_id: 0,
+            changes_made: 0,
+            frontend_maxconn: 5_000,
+            timeout_secs: 30,
         };
-        for profile in KINDS.iter().cycle().take(SERVICES) {
+        for profile in BACKEND_PROFILES.iter().cycle().take(INITIAL_SERVICES) {
             day.add_service((*profile).to_owned());
         }
         day
@@ -76,7 +76,7 @@ impl Day {
         let mut text = format!(
             "version: 1\nglobal: {{maxconn: 8000}}\nfrontends:\n- name: web\n  binds: [{{address: node, port: 8080}}]\n  \
              maxconn: {}\n  timeouts: {{client: {}s}}\n  routes:\n",
-            self.limit, self.timeout
+            self.frontend_maxconn, self.timeout_secs
         );
         let mut line = |line: String| writeln!(text, "{line}").expect("writing to a String cannot fail");
         for Service { name, paths, .. } in &self.services {
@@ -88,9 +88,9 @@ impl Day {
         }
         line("backends:".to_owned());
         for service in &self.services {
-            let limit = service.limit.map(|limit| format!(", maxconn: {limit}"));
+            let limit = service.server_maxconn.map(|limit| format!(", maxconn: {limit}"));
             let limit = limit.unwrap_or_default();
-            let servers = service.servers.iter().map(|Server { number, weight }| {
+            let servers = service.servers.iter().map(|Server { id: number, weight }| {
                 let (high, low) = (number / 250, number % 250 + 1);
                 format!("{{name: i{number}, address: 10.9.{high}.{low}, port: 8080, weight: {weight}{limit}}}")
             });
@@ -104,37 +104,37 @@ impl Day {
         text
     }
 
-    fn number(&mut self) -> u32 {
-        self.named += 1;
-        self.named
+    fn next_id(&mut self) -> u32 {
+        self.last_id += 1;
+        self.last_id
     }
 
-    fn server(&mut self) -> Server {
-        let id = self.number();
+    fn new_server(&mut self) -> Server {
+        let id = self.next_id();
         Server {
-            number: id,
+            id,
             weight: 100,
         }
     }
 
     fn add_service(&mut self, settings: String) {
-        let name = format!("s{}", self.number());
-        let count = self.random.random_range(FEWEST..8);
-        let servers = (0..count).map(|_| self.server()).collect();
+        let name = format!("s{}", self.next_id());
+        let count = self.rng.random_range(MIN_SERVERS..8);
+        let servers = (0..count).map(|_| self.new_server()).collect();
         self.services.push(Service {
             name,
             settings,
             servers,
             paths: Vec::new(),
-            limit: None,
+            server_maxconn: None,
         });
     }
 
     /// Applies the change selected by `roll`, a number below 100, and returns its description.
-    fn change(&mut self, roll: u32) -> &'static str {
-        let service_index = self.random.random_range(0..self.services.len());
-        let amount = self.random.random_range(1..100);
-        let server = self.server();
+    fn apply_change(&mut self, roll: u32) -> &'static str {
+        let service_index = self.rng.random_range(0..self.services.len());
+        let amount = self.rng.random_range(1..100);
+        let server = self.new_server();
         let service = &mut self.services[service_index];
         let server_index = amount as usize % service.servers.len();
         match roll {
@@ -147,7 +147,7 @@ impl Day {
                 service.servers.push(server);
                 "a server more"
             }
-            46..57 if service.servers.len() > FEWEST => {
+            46..57 if service.servers.len() > MIN_SERVERS => {
                 service.servers.remove(server_index);
                 "a server less"
             }
@@ -163,15 +163,15 @@ impl Day {
                 "a route"
             }
             84..90 => {
-                service.limit = (amount > 20).then_some(amount * 10);
+                service.server_maxconn = (amount > 20).then_some(amount * 10);
                 "a limit of servers"
             }
             90..92 => {
-                self.limit = 5_000 + amount;
+                self.frontend_maxconn = 5_000 + amount;
                 "a limit of the frontend"
             }
             92..97 => {
-                let profile = KINDS[amount as usize % KINDS.len()];
+                let profile = BACKEND_PROFILES[amount as usize % BACKEND_PROFILES.len()];
                 let uses_profile = amount > 10;
                 let custom = format!("health_check: {{type: http, path: /up/{amount}}}");
                 self.add_service(if uses_profile { profile.to_owned() } else { custom });
@@ -182,19 +182,19 @@ impl Day {
                 "a service less"
             }
             _ => {
-                self.timeout = 30 + amount;
+                self.timeout_secs = 30 + amount;
                 "a timeout"
             }
         }
     }
 }
 
-impl Iterator for Day {
+impl Iterator for DailyChanges {
     type Item = &'static str;
 
     fn next(&mut self) -> Option<&'static str> {
-        self.made += 1;
-        let roll = self.random.random_range(0..100);
-        (self.made <= CHANGES).then(|| self.change(roll))
+        self.changes_made += 1;
+        let roll = self.rng.random_range(0..100);
+        (self.changes_made <= CHANGES_PER_DAY).then(|| self.apply_change(roll))
     }
 }

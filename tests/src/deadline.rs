@@ -4,7 +4,7 @@ use std::fmt::Display;
 use std::time::{Duration, Instant};
 
 /// The shortest delay between two checks of a condition.
-pub const POLL: Duration = Duration::from_millis(25);
+pub const MIN_POLL_INTERVAL: Duration = Duration::from_millis(25);
 
 /// Calls `probe` until it succeeds, and returns its value.
 ///
@@ -23,7 +23,7 @@ pub fn wait_for<T, E: Display>(
                 panic!("{description}: timed out after {timeout:?}: {reason}")
             }
             // Back off as the wait gets longer.
-            Err(_) => sleep((start.elapsed() / 20).clamp(POLL, 10 * POLL)),
+            Err(_) => sleep((start.elapsed() / 20).clamp(MIN_POLL_INTERVAL, 10 * MIN_POLL_INTERVAL)),
         }
     }
 }
@@ -43,13 +43,13 @@ pub fn wait_until(description: &str, timeout: Duration, mut condition: impl FnMu
 }
 
 /// Returns the realistic duration `full` under `make test-long`, and `short` otherwise.
-pub fn lasting(short: Duration, full: Duration) -> Duration {
-    if is_long() { full } else { short }
+pub fn short_or_full(short: Duration, full: Duration) -> Duration {
+    if is_long_run() { full } else { short }
 }
 
 /// Returns whether `HAFLEET_LONG` is set (`make test-long`), in which case faults last as long as they would in
 /// production.
-pub fn is_long() -> bool {
+pub fn is_long_run() -> bool {
     std::env::var_os("HAFLEET_LONG").is_some()
 }
 
@@ -57,16 +57,16 @@ pub fn is_long() -> bool {
 ///
 /// # Panics
 /// Propagates a panic from `check`.
-pub fn while_it_lasts(start: Instant, duration: Duration, mut check: impl FnMut()) {
+pub fn repeat_for(start: Instant, duration: Duration, mut check: impl FnMut()) {
     while start.elapsed() < duration {
         check();
-        pause();
+        poll_delay();
     }
 }
 
 /// Sleeps for one poll interval.
-pub(crate) fn pause() {
-    sleep(POLL);
+pub(crate) fn poll_delay() {
+    sleep(MIN_POLL_INTERVAL);
 }
 
 pub(crate) fn sleep(interval: Duration) {

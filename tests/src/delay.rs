@@ -19,107 +19,107 @@ use tun_rs::{DeviceBuilder, SyncDevice};
 use crate::namespace::{Namespace, ip};
 
 /// The prefix of device names, which is followed by a number that is unique to the link.
-const DEVICE: &str = "far";
+const DEVICE_PREFIX: &str = "far";
 /// The number of unread packets that a device can queue.
-const QUEUE: &str = "10000";
+const TX_QUEUE_LEN: &str = "10000";
 /// How often an idle link checks whether it has been dropped.
-const LOOK: Duration = Duration::from_millis(50);
+const STOP_CHECK_INTERVAL: Duration = Duration::from_millis(50);
 const MTU: u16 = 1500;
 
 /// The latency and loss of a link.
 #[derive(Debug, Clone, Copy)]
-pub struct Distance {
+pub struct LinkConditions {
     /// The minimum one-way delay, in each direction.
     pub delay: Duration,
     /// The maximum random addition to `delay`.
     pub jitter: Duration,
-    pub lost: u8,
+    pub loss_percent: u8,
 }
 
-impl From<Duration> for Distance {
+impl From<Duration> for LinkConditions {
     fn from(delay: Duration) -> Self {
         Self {
             delay,
             jitter: Duration::ZERO,
-            lost: 0,
+            loss_percent: 0,
         }
     }
 }
 
 /// An emulated link, which is removed on drop.
 #[derive(Debug)]
-pub struct DelayedPath {
+pub struct DelayedLink {
     stop: Arc<AtomicBool>,
-    carriers: Vec<JoinHandle<()>>,
+    forwarders: Vec<JoinHandle<()>>,
 }
 
-impl DelayedPath {
+impl DelayedLink {
     /// Routes the traffic between two addresses, each given with its namespace, through a new link. Established
     /// connections survive.
-    pub fn detour(
+    pub fn between(
         first: (&Namespace, Ipv4Addr),
         second: (&Namespace, Ipv4Addr),
-        conditions: impl Into<Distance>,
+        conditions: impl Into<LinkConditions>,
     ) -> Self {
-        let name = new_name();
-        let devices = [first.0, second.0].map(|namespace| device(namespace, &name));
+        let name = next_device_name();
+        let devices = [first.0, second.0].map(|namespace| create_device(namespace, &name));
         for ((namespace, source), destination) in [(first, second.1), (second, first.1)] {
             let (destination, source) = (format!("{destination}/32"), source.to_string());
             let route = ["route", "add", &destination, "dev", &name, "src", &source];
             ip(&[&["-n", namespace.name()][..], &route].concat());
         }
-        Self::carrying(devices, conditions.into())
+        Self::start_forwarding(devices, conditions.into())
     }
 
-    fn carrying([first, second]: [Arc<SyncDevice>; 2], conditions: Distance) -> Self {
+    fn start_forwarding([first, second]: [Arc<SyncDevice>; 2], conditions: LinkConditions) -> Self {
         let stop = Arc::new(AtomicBool::new(false));
         let forwarders = [(&first, &second), (&second, &first)].map(|(from, to)| {
             let (from, to, stop) = (Arc::clone(from), Arc::clone(to), Arc::clone(&stop));
-            thread::spawn(move || carry(&from, &to, conditions, &stop))
+            thread::spawn(move || forward_packets(&from, &to, conditions, &stop))
         });
         Self {
             stop,
-            carriers: forwarders.into(),
+            forwarders: forwarders.into(),
         }
     }
 }
 
-impl Drop for DelayedPath {
+impl Drop for DelayedLink {
     fn drop(&mut self) {
         self.stop.store(true, Ordering::Relaxed);
-        for forwarder in self.carriers.drain(..) {
+        for forwarder in self.forwarders.drain(..) {
             let _ = forwarder.join();
         }
     }
 }
 
-fn new_name() -> String {
+fn next_device_name() -> String {
     static PATHS: AtomicU32 = AtomicU32::new(0);
-    format!("{DEVICE}{}", PATHS.fetch_add(1, Ordering::Relaxed))
+    format!("{DEVICE_PREFIX}{}", PATHS.fetch_add(1, Ordering::Relaxed))
 }
 
-fn device(namespace: &Namespace, device_name: &str) -> Arc<SyncDevice> {
+fn create_device(namespace: &Namespace, device_name: &str) -> Arc<SyncDevice> {
     let device = namespace.run(|| DeviceBuilder::new().name(device_name).mtu(MTU).build_sync());
     let device = device.unwrap_or_else(|error| panic!("cannot create a TUN device: {error}"));
     device
         .set_nonblocking(true)
         .expect("device should support non-blocking mode");
     let namespace_name = namespace.name();
-    ip(&["-n", namespace_name, "link", "set", device_name, "txqueuelen", QUEUE, "up"]);
+    ip(&["-n", namespace_name, "link", "set", device_name, "txqueuelen", TX_QUEUE_LEN, "up"]);
     Arc::new(device)
 }
 
 /// Forwards packets in one direction until `stop` is set.
-fn carry(from: &SyncDevice, to: &SyncDevice, conditions: Distance, stop: &AtomicBool) {
+fn forward_packets(from: &SyncDevice, to: &SyncDevice, conditions: LinkConditions, stop: &AtomicBool) {
     let mut in_flight: VecDeque<(Instant, Vec<u8>)> = VecDeque::new();
     let mut buffer = [0; MTU as usize];
     let mut rng = rand::rng();
     while !stop.load(Ordering::Relaxed) {
         let due = in_flight.front().map(|(due, _)| *due);
-        wait(from, due);
+        wait_readable(from, due);
         loop {
             match from.recv(&mut buffer) {
-                Ok(_) if rng.random_range(0..100) < conditions.lost => {}
+                Ok(_) if rng.random_range(0..100) < conditions.loss_percent => {}
                 Ok(length) => {
                     let due =
                         Instant::now() + conditions.delay + conditions.jitter.mul_f64(rng.random());
@@ -140,9 +140,9 @@ fn carry(from: &SyncDevice, to: &SyncDevice, conditions: Distance, stop: &Atomic
 }
 
 /// Waits until the device is readable or the next packet is `due`.
-fn wait(device: &SyncDevice, due: Option<Instant>) {
-    let timeout = due.map_or(LOOK, |due| {
-        due.saturating_duration_since(Instant::now()).min(LOOK)
+fn wait_readable(device: &SyncDevice, due: Option<Instant>) {
+    let timeout = due.map_or(STOP_CHECK_INTERVAL, |due| {
+        due.saturating_duration_since(Instant::now()).min(STOP_CHECK_INTERVAL)
     });
     let timeout = Timespec::try_from(timeout).expect("timeout should fit in a timespec");
     let mut poll_fds = [PollFd::from_borrowed_fd(device.as_fd(), PollFlags::IN)];

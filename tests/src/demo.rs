@@ -8,20 +8,20 @@ use std::time::Duration;
 
 use rustix::process::Signal;
 
-use crate::client::Client;
+use crate::client::CliClient;
 use crate::deadline::wait_for;
 use crate::namespace::Namespace;
 use crate::process::Process;
-use crate::request::ask_from;
-use crate::scratch::Scratch;
+use crate::request::http_get_from;
+use crate::scratch::ScratchDir;
 use crate::spec::TRAFFIC_PORT;
 
 /// The time allowed for the demo to become ready or to exit.
-const LIMIT: Duration = Duration::from_secs(90);
+const DEMO_TIMEOUT: Duration = Duration::from_secs(90);
 
 /// Environment variables that name directories which the demo must not write to, each with the scratch directory that
 /// it is set to.
-const TEMPTATIONS: [(&str, &str); 3] = [
+const WATCHED_DIRS: [(&str, &str); 3] = [
     ("HOME", "home"),
     ("TMPDIR", "tmp"),
     ("XDG_RUNTIME_DIR", "run"),
@@ -31,17 +31,17 @@ const TEMPTATIONS: [(&str, &str); 3] = [
 #[derive(Debug)]
 pub struct Demo {
     child: Child,
-    said: PathBuf,
+    output_path: PathBuf,
     dir: PathBuf,
     namespace: Namespace,
-    scratch: Scratch,
+    scratch: ScratchDir,
 }
 
 impl Demo {
     /// Runs `program demo --dir DIR` with `arguments`, after `adjust` has modified the command.
     pub fn start(
         program: &Path,
-        scratch: Scratch,
+        scratch: ScratchDir,
         arguments: &[&str],
         adjust: impl FnOnce(&mut Command),
     ) -> Self {
@@ -54,13 +54,13 @@ impl Demo {
     /// Runs `command`, which prints `fleet ready` and exits on Ctrl-C like `hafleet demo`.
     pub fn spawn(
         mut command: Command,
-        scratch: Scratch,
+        scratch: ScratchDir,
         adjust: impl FnOnce(&mut Command),
     ) -> Self {
         let namespace = Namespace::new("demo");
         let (output_path, dir) = (scratch.new_path("output"), scratch.directory("demo"));
         let file = fs::File::create(&output_path).expect("file should be writable");
-        for (name, directory) in TEMPTATIONS {
+        for (name, directory) in WATCHED_DIRS {
             command.env(name, scratch.directory(directory));
         }
         command
@@ -73,7 +73,7 @@ impl Demo {
         let child = namespace.spawn(&mut command);
         Self {
             child,
-            said: output_path,
+            output_path,
             dir,
             namespace,
             scratch,
@@ -90,8 +90,8 @@ impl Demo {
     }
 
     /// Returns a CLI client with the demo's admin identity that connects to `endpoint`.
-    pub fn client(&self, endpoint: &str) -> Client<'_> {
-        Client {
+    pub fn client(&self, endpoint: &str) -> CliClient<'_> {
+        CliClient {
             namespace: Some(&self.namespace),
             endpoints: vec![endpoint.to_owned()],
             identity: Some(self.dir.join("admin")),
@@ -100,14 +100,14 @@ impl Demo {
     }
 
     /// Returns the combined stdout and stderr so far.
-    pub fn said(&self) -> String {
-        fs::read_to_string(&self.said).unwrap_or_default()
+    pub fn output(&self) -> String {
+        fs::read_to_string(&self.output_path).unwrap_or_default()
     }
 
     /// Waits for the line `fleet ready`.
     pub fn wait_ready(&self) {
-        wait_for("the demo is ready", LIMIT, || {
-            let output = self.said();
+        wait_for("the demo is ready", DEMO_TIMEOUT, || {
+            let output = self.output();
             if output.lines().any(|line| line.trim() == "fleet ready") {
                 Ok(())
             } else {
@@ -119,39 +119,39 @@ impl Demo {
     /// Asserts that the load balancer on `127.0.0.<node>` responds.
     pub fn assert_serves(&self, node: u8) {
         let address = SocketAddr::from(([127, 0, 0, node], TRAFFIC_PORT));
-        let response = ask_from(&self.namespace, address, Duration::from_secs(5));
+        let response = http_get_from(&self.namespace, address, Duration::from_secs(5));
         assert!(
             response.is_ok(),
             "127.0.0.{node}: {response:?}\n{}",
-            self.said()
+            self.output()
         );
     }
 
-    pub fn process(&self) -> u32 {
+    pub fn pid(&self) -> u32 {
         self.child.id()
     }
 
     /// Sends SIGINT, like Ctrl-C.
     pub fn interrupt(&self) {
-        Process::find(self.process())
+        Process::find(self.pid())
             .expect("demo should be running")
             .signal(Signal::INT);
     }
 
     /// Waits for the demo to exit, and asserts that it succeeded.
-    pub fn end(&mut self) {
-        let status = wait_for("the demo exits", LIMIT, || {
+    pub fn wait_exit(&mut self) {
+        let status = wait_for("the demo exits", DEMO_TIMEOUT, || {
             self.child
                 .try_wait()
                 .expect("waiting for the child should succeed")
-                .ok_or_else(|| self.said())
+                .ok_or_else(|| self.output())
         });
-        assert!(status.success(), "{status}: {}", self.said());
+        assert!(status.success(), "{status}: {}", self.output());
     }
 
     /// Asserts that no process, firewall rule or file outside the demo's directory remains.
-    pub fn assert_left_nothing(&self) {
-        assert_eq!(self.namespace.processes(), [], "{}", self.said());
+    pub fn assert_no_leftovers(&self) {
+        assert_eq!(self.namespace.processes(), [], "{}", self.output());
         let rules = self
             .namespace
             .output(Command::new("nft").args(["list", "ruleset"]));

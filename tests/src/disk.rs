@@ -8,10 +8,10 @@ use std::io::{ErrorKind, Write as _};
 use std::path::{Path, PathBuf};
 use std::process::{Command, Output};
 
-use crate::scratch::Scratch;
+use crate::scratch::ScratchDir;
 
 /// The file that occupies the free space of a full disk.
-const FILLER: &str = "filler";
+const FILLER_FILE: &str = "filler";
 
 /// A mounted file system. It is unmounted on drop, even if files are still open.
 #[derive(Debug)]
@@ -32,11 +32,11 @@ impl Disk {
 }
 
 /// Returns whether this host can mount loop devices, which most containers cannot. Prints a skip notice if not.
-pub fn can_mount_files() -> bool {
-    let scratch = Scratch::new();
+pub fn supports_loop_devices() -> bool {
+    let scratch = ScratchDir::new();
     let mount_point = scratch.directory("disk");
     make_file_system(&mount_point, 4);
-    let output = mount_file(&mount_point);
+    let output = mount_image(&mount_point);
     let can_mount = output.status.success();
     if can_mount {
         unmount(&mount_point);
@@ -56,7 +56,7 @@ impl Disk {
     pub fn mount_breakable(directory: &Path, mebibytes: u32) -> Self {
         fs::create_dir_all(directory).expect("mount point should be created");
         make_file_system(directory, mebibytes);
-        let output = mount_file(directory);
+        let output = mount_image(directory);
         assert!(output.status.success(), "{output:?}");
         Self {
             directory: directory.to_owned(),
@@ -66,36 +66,36 @@ impl Disk {
 
 /// Simulates a fatal error of a file system from [`Disk::mount_breakable`]. The kernel then rejects all writes, even to
 /// open files.
-pub fn break_down(directory: &Path) {
+pub fn abort_file_system(directory: &Path) {
     run("mount", &["-o", "remount,abort"], directory);
 }
 
 /// Undoes [`abort_file_system`] by mounting a copy of the image. Files that were already open remain unwritable.
 pub fn repair(directory: &Path) {
     unmount(directory);
-    let (image, copy) = (image(directory), directory.with_extension("copy"));
+    let (image, copy) = (image_path(directory), directory.with_extension("copy"));
     fs::copy(&image, &copy).expect("disk image should be copied");
     fs::rename(&copy, &image).expect("disk image should be copied");
-    let output = mount_file(directory);
+    let output = mount_image(directory);
     assert!(output.status.success(), "{output:?}");
 }
 
-fn image(directory: &Path) -> PathBuf {
+fn image_path(directory: &Path) -> PathBuf {
     directory.with_extension("disk")
 }
 
 fn make_file_system(directory: &Path, mebibytes: u32) {
-    let image = image(directory);
+    let image = image_path(directory);
     let file = File::create(&image).expect("disk image should be writable");
     file.set_len(u64::from(mebibytes) << 20)
         .expect("disk image should be writable");
     run("mkfs.ext4", &["-q", "-F"], &image);
 }
 
-fn mount_file(directory: &Path) -> Output {
+fn mount_image(directory: &Path) -> Output {
     let mut command = Command::new("mount");
     command.args(["-t", "ext4", "-o", "loop,errors=remount-ro"]);
-    let output = command.arg(image(directory)).arg(directory).output();
+    let output = command.arg(image_path(directory)).arg(directory).output();
     output.expect("command should start")
 }
 
@@ -107,7 +107,7 @@ impl Drop for Disk {
 
 /// Uses up all free space on the disk at `directory`, and returns the number of bytes written.
 pub fn fill(directory: &Path) -> u64 {
-    let mut filler = File::create(directory.join(FILLER)).expect("filler file should be created");
+    let mut filler = File::create(directory.join(FILLER_FILE)).expect("filler file should be created");
     let mut written = 0;
     let mut block = vec![b'x'; 64 * 1024];
     while !block.is_empty() {
@@ -121,19 +121,19 @@ pub fn fill(directory: &Path) -> u64 {
 }
 
 /// Undoes [`fill`].
-pub fn empty(directory: &Path) {
-    fs::remove_file(directory.join(FILLER)).expect("filler file should be removable");
+pub fn free_space(directory: &Path) {
+    fs::remove_file(directory.join(FILLER_FILE)).expect("filler file should be removable");
 }
 
 /// Makes `directory` read-only. The kernel keeps files writable that are already open for writing.
-pub fn forbid_writing(directory: &Path) {
+pub fn make_read_only(directory: &Path) {
     let path = directory.to_str().expect("path should be UTF-8");
     run("mount", &["--bind", path], directory);
     run("mount", &["-o", "remount,bind,ro"], directory);
 }
 
 /// Undoes [`make_read_only`].
-pub fn allow_writing(directory: &Path) {
+pub fn make_writable(directory: &Path) {
     unmount(directory);
 }
 
@@ -170,15 +170,15 @@ fn run(program: &str, arguments: &[&str], directory: &Path) {
 
 /// A guard that blocks all writes to a disk until it is dropped.
 #[derive(Debug)]
-pub struct Hanging(PathBuf);
+pub struct FrozenDisk(PathBuf);
 
 /// Freezes a file system from [`Disk::mount_breakable`].
-pub fn hang(directory: &Path) -> Hanging {
+pub fn freeze(directory: &Path) -> FrozenDisk {
     run("fsfreeze", &["--freeze"], directory);
-    Hanging(directory.to_owned())
+    FrozenDisk(directory.to_owned())
 }
 
-impl Drop for Hanging {
+impl Drop for FrozenDisk {
     fn drop(&mut self) {
         run("fsfreeze", &["--unfreeze"], &self.0);
     }

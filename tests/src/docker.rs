@@ -10,14 +10,14 @@ use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use crate::deadline::wait_for;
 use crate::namespace::Namespace;
-use crate::scratch::Scratch;
+use crate::scratch::ScratchDir;
 
 /// The containers' subnet, which is reachable only from their host.
-pub const CONTAINERS: &str = "172.31.251.0/24";
-const BRIDGE: &str = "172.31.251.1/24";
+pub const CONTAINER_SUBNET: &str = "172.31.251.0/24";
+const BRIDGE_ADDRESS: &str = "172.31.251.1/24";
 
 /// A C program that responds to every request on port 80 with its first argument.
-const SERVER: &str = r#"
+const SERVER_SOURCE: &str = r#"
 #include <netinet/in.h>
 #include <stdio.h>
 #include <string.h>
@@ -40,10 +40,10 @@ int main(int argc, char **argv) {
 
 /// A running Docker daemon. Dropping it removes the daemon and its containers.
 pub struct Docker {
-    home: Scratch,
+    home: ScratchDir,
     /// The `unshare` process, whose child is PID 1 of the daemon's PID namespace.
-    outer: Child,
-    first: u32,
+    unshare: Child,
+    init_pid: u32,
     cgroup: String,
 }
 
@@ -53,17 +53,17 @@ impl Docker {
     /// # Errors
     /// Returns the reason if this host cannot run Docker.
     pub fn start(namespace: &Namespace) -> Result<Self, String> {
-        let home = Scratch::new();
+        let home = ScratchDir::new();
         let cgroup = format!("hafleet-{}", namespace.name());
-        let (unshare, init_pid) = space(namespace)?;
+        let (unshare, init_pid) = create_namespaces(namespace)?;
         let docker = Self {
             home,
-            outer: unshare,
-            first: init_pid,
+            unshare,
+            init_pid,
             cgroup,
         };
         docker.launch(namespace)?;
-        docker.import()?;
+        docker.import_image()?;
         Ok(docker)
     }
 
@@ -81,7 +81,7 @@ impl Docker {
         let mut arguments = vec!["run", "--detach", "--name", name];
         arguments.extend(labels);
         arguments.extend(["server", name]);
-        self.done(&arguments).expect("container should start");
+        self.docker_checked(&arguments).expect("container should start");
     }
 
     /// Kills and removes a container.
@@ -89,7 +89,7 @@ impl Docker {
     /// # Panics
     /// Panics if the container does not exist.
     pub fn remove(&self, name: &str) {
-        let removed = self.done(&["rm", "--force", name]);
+        let removed = self.docker_checked(&["rm", "--force", name]);
         removed.expect("container should be removed");
     }
 
@@ -102,7 +102,7 @@ impl Docker {
         let now = now.expect("clock should be after 1970").as_secs_f64();
         let (since, until) = (format!("{:.6}", now - 300.0), format!("{now:.6}"));
         let container = format!("container={name}");
-        let events = self.done(&[
+        let events = self.docker_checked(&[
             "events",
             "--since",
             &since,
@@ -129,10 +129,10 @@ impl Docker {
         let path_of = |name: &str| self.path(name).display().to_string();
         let mut command = Command::new("nsenter");
         command
-            .args(["--target", &self.first.to_string(), "--mount", "--pid"])
+            .args(["--target", &self.init_pid.to_string(), "--mount", "--pid"])
             .args(["dockerd", "--storage-driver=vfs", "--userland-proxy=false"])
             .args(["--iptables=false", "--ip6tables=false"])
-            .arg(format!("--bip={BRIDGE}"))
+            .arg(format!("--bip={BRIDGE_ADDRESS}"))
             .arg(format!("--cgroup-parent=/{}", self.cgroup))
             .arg(format!("--data-root={}", path_of("data")))
             .arg(format!("--exec-root={}", path_of("exec")))
@@ -163,24 +163,24 @@ impl Docker {
     }
 
     /// Builds and imports the image `server`.
-    fn import(&self) -> Result<(), String> {
+    fn import_image(&self) -> Result<(), String> {
         let source = self.path("server.c");
-        fs::write(source, SERVER).map_err(|error| error.to_string())?;
+        fs::write(source, SERVER_SOURCE).map_err(|error| error.to_string())?;
         for arguments in [
             &["cc", "-static", "-Os", "-s", "-o", "server", "server.c"][..],
             &["tar", "--create", "--file", "server.tar", "server"],
         ] {
             let mut command = Command::new(arguments[0]);
             command.args(&arguments[1..]).current_dir(self.home.path());
-            output(&mut command)?;
+            checked_output(&mut command)?;
         }
         let archive = self.path("server.tar").display().to_string();
         let entry = "ENTRYPOINT [\"/server\"]";
-        self.done(&["import", "--change", entry, &archive, "server"])?;
+        self.docker_checked(&["import", "--change", entry, &archive, "server"])?;
         Ok(())
     }
 
-    fn done(&self, arguments: &[&str]) -> Result<String, String> {
+    fn docker_checked(&self, arguments: &[&str]) -> Result<String, String> {
         let output = self.docker(arguments);
         if output.status.success() {
             return Ok(String::from_utf8_lossy(&output.stdout).into_owned());
@@ -202,23 +202,23 @@ impl Docker {
 impl Drop for Docker {
     /// Killing PID 1 kills all other processes in its namespace, and `unshare` exits only after they are gone.
     fn drop(&mut self) {
-        let init_pid = self.first.to_string();
+        let init_pid = self.init_pid.to_string();
         let _ = Command::new("kill").args(["-9", &init_pid]).status();
-        let _ = self.outer.wait();
+        let _ = self.unshare.wait();
         let root = Path::new("/sys/fs/cgroup");
         for controller in fs::read_dir(root).into_iter().flatten().flatten() {
-            remove_group(&controller.path().join(&self.cgroup));
+            remove_cgroup(&controller.path().join(&self.cgroup));
         }
-        remove_group(&root.join(&self.cgroup));
+        remove_cgroup(&root.join(&self.cgroup));
     }
 }
 
 /// Creates mount and PID namespaces whose PID 1 reaps orphans. Returns the `unshare` process and the host PID of that
 /// init process.
-fn space(namespace: &Namespace) -> Result<(Child, u32), String> {
+fn create_namespaces(namespace: &Namespace) -> Result<(Child, u32), String> {
     for program in ["dockerd", "docker", "nsenter", "unshare", "cc"] {
         let mut which = Command::new("which");
-        output(which.arg(program)).map_err(|_| format!("{program} is not installed"))?;
+        checked_output(which.arg(program)).map_err(|_| format!("{program} is not installed"))?;
     }
     let mut unshare = Command::new("unshare");
     unshare
@@ -248,7 +248,7 @@ fn space(namespace: &Namespace) -> Result<(Child, u32), String> {
     }
 }
 
-fn output(command: &mut Command) -> Result<Output, String> {
+fn checked_output(command: &mut Command) -> Result<Output, String> {
     let output = command
         .output()
         .map_err(|error| format!("{command:?}: {error}"))?;
@@ -260,10 +260,10 @@ fn output(command: &mut Command) -> Result<Output, String> {
 }
 
 /// Removes a cgroup recursively. Its control files disappear with the directory.
-fn remove_group(cgroup: &Path) {
+fn remove_cgroup(cgroup: &Path) {
     for entry in fs::read_dir(cgroup).into_iter().flatten().flatten() {
         if entry.file_type().is_ok_and(|kind| kind.is_dir()) {
-            remove_group(&entry.path());
+            remove_cgroup(&entry.path());
         }
     }
     let _ = fs::remove_dir(cgroup);

@@ -5,24 +5,24 @@ use std::process::Command;
 
 use serde_json::Value;
 
-use crate::agent::Settings;
-use crate::client::Finished;
+use crate::agent::AgentSettings;
+use crate::client::CommandOutput;
 use crate::fleet::Fleet;
 
 /// An access key ID and its secret access key.
-pub type Key = [String; 2];
+pub type AccessKeyPair = [String; 2];
 
 /// Enables the agent's ELB listener.
-pub fn listen(settings: &mut Settings) {
+pub fn enable_listener(settings: &mut AgentSettings) {
     let section = format!(
         "[elb]\nlisten = \"{}:7442\"\naccess_logs = {:?}\n",
         settings.address,
-        logs(settings)
+        access_log_dir(settings)
     );
-    settings.parts.push(section);
+    settings.extra_sections.push(section);
 }
 
-pub fn logs(settings: &Settings) -> PathBuf {
+pub fn access_log_dir(settings: &AgentSettings) -> PathBuf {
     settings.home.join("elb-logs")
 }
 
@@ -30,16 +30,16 @@ pub fn logs(settings: &Settings) -> PathBuf {
 ///
 /// # Panics
 /// Panics if the command fails.
-pub fn key(fleet: &Fleet, user: &str, role: &str) -> Key {
-    key_for(fleet, user, role, "1d")
+pub fn create_key(fleet: &Fleet, user: &str, role: &str) -> AccessKeyPair {
+    create_key_valid_for(fleet, user, role, "1d")
 }
 
 /// Creates an access key with the lifetime `valid_for`.
 ///
 /// # Panics
 /// Panics if the command fails.
-pub fn key_for(fleet: &Fleet, user: &str, role: &str, valid_for: &str) -> Key {
-    let ca_dir = fleet.authority().directory().display().to_string();
+pub fn create_key_valid_for(fleet: &Fleet, user: &str, role: &str, valid_for: &str) -> AccessKeyPair {
+    let ca_dir = fleet.ca().directory().display().to_string();
     let mut arguments = vec!["elb", "key", "create", "--person", user, "--role", role];
     arguments.extend(["--valid-for", valid_for, "--authority", &ca_dir]);
     arguments.extend(["--output", "json"]);
@@ -49,9 +49,9 @@ pub fn key_for(fleet: &Fleet, user: &str, role: &str, valid_for: &str) -> Key {
 }
 
 /// Runs `command`, an AWS client, against node `number` with the credentials `key`.
-pub fn call(fleet: &Fleet, number: usize, key: &Key, mut command: Command) -> Finished {
+pub fn run_client(fleet: &Fleet, number: usize, key: &AccessKeyPair, mut command: Command) -> CommandOutput {
     let url = format!("https://{}:7442", fleet.node(number).address());
-    let ca_bundle = fleet.authority().directory().join("ca.pem");
+    let ca_bundle = fleet.ca().directory().join("ca.pem");
     command
         .env("AWS_ENDPOINT_URL_ELASTIC_LOAD_BALANCING", url)
         .env("AWS_CA_BUNDLE", ca_bundle)
@@ -61,5 +61,5 @@ pub fn call(fleet: &Fleet, number: usize, key: &Key, mut command: Command) -> Fi
         .env("AWS_EC2_METADATA_DISABLED", "true")
         .env("AWS_CONFIG_FILE", "/dev/null")
         .env("AWS_SHARED_CREDENTIALS_FILE", "/dev/null");
-    fleet.client().finish(command)
+    fleet.client().run_command(command)
 }

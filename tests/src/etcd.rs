@@ -9,7 +9,7 @@ use etcd_client::Client;
 use crate::deadline::wait_for;
 use crate::namespace::Namespace;
 use crate::request::runtime;
-use crate::scratch::Scratch;
+use crate::scratch::ScratchDir;
 
 const PORT: u16 = 2379;
 const PEER_PORT: u16 = 2380;
@@ -24,7 +24,7 @@ pub struct Etcd<'n> {
 
 impl<'n> Etcd<'n> {
     /// Starts etcd in `namespace` and waits until it accepts writes.
-    pub fn start(namespace: &'n Namespace, address: Ipv4Addr, scratch: &Scratch) -> Self {
+    pub fn start(namespace: &'n Namespace, address: Ipv4Addr, scratch: &ScratchDir) -> Self {
         let url = |port: u16| format!("http://{address}:{port}");
         let mut command = Command::new("etcd");
         command

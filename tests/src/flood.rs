@@ -15,16 +15,16 @@ use crate::namespace::Namespace;
 use crate::request::runtime;
 
 /// The interval between batches of connections.
-const TICK: Duration = Duration::from_millis(10);
+const BATCH_INTERVAL: Duration = Duration::from_millis(10);
 /// How long an idle connection stays open.
-const HELD: Duration = Duration::from_millis(300);
-const PATIENCE: Duration = Duration::from_secs(2);
+const IDLE_DURATION: Duration = Duration::from_millis(300);
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// A running flood, which stops on drop.
 #[derive(Debug)]
 pub struct Flood {
     stop: Arc<AtomicBool>,
-    made: Arc<AtomicU64>,
+    connections: Arc<AtomicU64>,
     thread: Option<JoinHandle<()>>,
 }
 
@@ -38,17 +38,17 @@ impl Flood {
         );
         let (stopped, count) = (Arc::clone(&stop), Arc::clone(&connections));
         let thread =
-            from.thread(move || runtime().block_on(pour(target, per_second, &stopped, &count)));
+            from.spawn_thread(move || runtime().block_on(run_flood(target, per_second, &stopped, &count)));
         Self {
             stop,
-            made: connections,
+            connections,
             thread: Some(thread),
         }
     }
 
     /// Returns the number of connections established so far.
-    pub fn made(&self) -> u64 {
-        self.made.load(Ordering::Relaxed)
+    pub fn connections(&self) -> u64 {
+        self.connections.load(Ordering::Relaxed)
     }
 }
 
@@ -61,8 +61,8 @@ impl Drop for Flood {
     }
 }
 
-async fn pour(target: SocketAddr, per_second: u32, stop: &AtomicBool, connections: &Arc<AtomicU64>) {
-    let mut tick = tokio::time::interval(TICK);
+async fn run_flood(target: SocketAddr, per_second: u32, stop: &AtomicBool, connections: &Arc<AtomicU64>) {
+    let mut tick = tokio::time::interval(BATCH_INTERVAL);
     tick.set_missed_tick_behavior(MissedTickBehavior::Burst);
     let (start, mut sent) = (Instant::now(), 0_u64);
     while !stop.load(Ordering::Relaxed) {
@@ -71,14 +71,14 @@ async fn pour(target: SocketAddr, per_second: u32, stop: &AtomicBool, connection
         let due = u64::try_from(due).unwrap_or(u64::MAX);
         // After a stall, catch up on at most one second's worth of connections.
         for number in sent.max(due.saturating_sub(u64::from(per_second)))..due {
-            tokio::spawn(bother(target, number, Arc::clone(connections)));
+            tokio::spawn(open_bad_connection(target, number, Arc::clone(connections)));
         }
         sent = due;
     }
 }
 
-async fn bother(target: SocketAddr, number: u64, connections: Arc<AtomicU64>) {
-    let Ok(connected) = timeout(PATIENCE, TcpStream::connect(target)).await else {
+async fn open_bad_connection(target: SocketAddr, number: u64, connections: Arc<AtomicU64>) {
+    let Ok(connected) = timeout(CONNECT_TIMEOUT, TcpStream::connect(target)).await else {
         return;
     };
     // A connection that was reset immediately still counts as established.
@@ -98,6 +98,6 @@ async fn bother(target: SocketAddr, number: u64, connections: Arc<AtomicU64>) {
                 .write_all(b"GET / HTTP/1.1\r\nhost: nobody\r\n\r\n")
                 .await,
         ),
-        _ => tokio::time::sleep(HELD).await,
+        _ => tokio::time::sleep(IDLE_DURATION).await,
     }
 }

@@ -11,13 +11,13 @@ use std::time::{Duration, Instant};
 
 use tempfile::TempDir;
 
-const LIMIT: Duration = Duration::from_secs(30);
+const START_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// The number of ports to try, because another process may bind a free port first.
-const TRIES: u32 = 5;
+const MAX_START_ATTEMPTS: u32 = 5;
 
 /// The secret of both TSIG keys. The key `fleet` may transfer and update the zone, and `updater` may only update it.
-pub const SECRET: &str = "mVnYzIhpLrZVJd1Hk3v1hG8SyDkHhXlCwq3bFMVhd5k=";
+pub const TSIG_SECRET: &str = "mVnYzIhpLrZVJd1Hk3v1hG8SyDkHhXlCwq3bFMVhd5k=";
 
 /// A running `knotd` that serves the zone `example.com`. It is killed on drop.
 #[derive(Debug)]
@@ -25,12 +25,12 @@ pub struct Knot {
     child: Child,
     address: SocketAddr,
     directory: Arc<TempDir>,
-    start: Start,
+    options: StartOptions,
 }
 
 #[derive(Debug, Clone)]
-struct Start {
-    end: End,
+struct StartOptions {
+    cleanup: Cleanup,
     /// The port to listen on, or `None` for any free port.
     port: Option<u16>,
     environment: BTreeMap<String, String>,
@@ -38,11 +38,11 @@ struct Start {
 
 /// The mechanism that stops `knotd` if the test is killed.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum End {
+enum Cleanup {
     /// The process is killed when the thread that started it exits.
-    Thread,
+    WithThread,
     /// The process is killed when its namespace is removed.
-    Namespace,
+    WithNamespace,
 }
 
 impl Knot {
@@ -51,12 +51,12 @@ impl Knot {
     /// # Panics
     /// Panics if Knot is not installed or fails to start.
     pub fn start() -> Self {
-        let options = Start {
-            end: End::Thread,
+        let options = StartOptions {
+            cleanup: Cleanup::WithThread,
             port: None,
             environment: BTreeMap::new(),
         };
-        Self::start_as(Ipv4Addr::LOCALHOST, &options)
+        Self::start_with(Ipv4Addr::LOCALHOST, &options)
     }
 
     /// Starts a server at `address`. Must be called inside a namespace, whose removal kills the server. TSIG requires
@@ -65,28 +65,28 @@ impl Knot {
     /// # Panics
     /// Panics if Knot is not installed or fails to start.
     pub fn start_at(address: Ipv4Addr, environment: BTreeMap<String, String>) -> Self {
-        let options = Start {
-            end: End::Namespace,
+        let options = StartOptions {
+            cleanup: Cleanup::WithNamespace,
             port: None,
             environment,
         };
-        Self::start_as(address, &options)
+        Self::start_with(address, &options)
     }
 
     /// Like [`Self::start_at`], but listens on port 53, where system resolvers can reach it.
     ///
     /// # Panics
     /// Panics if Knot is not installed or fails to start.
-    pub fn start_for_machines(address: Ipv4Addr) -> Self {
-        let options = Start {
-            end: End::Namespace,
+    pub fn start_on_port_53(address: Ipv4Addr) -> Self {
+        let options = StartOptions {
+            cleanup: Cleanup::WithNamespace,
             port: Some(53),
             environment: BTreeMap::new(),
         };
-        Self::start_as(address, &options)
+        Self::start_with(address, &options)
     }
 
-    fn start_as(ip: Ipv4Addr, options: &Start) -> Self {
+    fn start_with(ip: Ipv4Addr, options: &StartOptions) -> Self {
         let directory = Arc::new(tempfile::tempdir().unwrap());
         let zone = format!(
             "example.com. 60 SOA ns.example.com. root.example.com. 1 60 60 60 60\n\
@@ -94,19 +94,19 @@ impl Knot {
              mail.example.com. 60 MX 10 ns.example.com.\n"
         );
         std::fs::write(directory.path().join("example.com.zone"), zone).unwrap();
-        for _ in 0..TRIES {
+        for _ in 0..MAX_START_ATTEMPTS {
             let address = options
                 .port
-                .map_or_else(|| free(ip), |port| (ip, port).into());
+                .map_or_else(|| free_address(ip), |port| (ip, port).into());
             write_config(directory.path(), address);
-            let child = run(directory.path(), options);
+            let child = spawn_knotd(directory.path(), options);
             let mut knot = Self {
                 child,
                 address,
                 directory: directory.clone(),
-                start: options.clone(),
+                options: options.clone(),
             };
-            if knot.listens() {
+            if knot.wait_listening() {
                 return knot;
             }
         }
@@ -119,7 +119,7 @@ impl Knot {
 
     /// Returns the sorted A records of `name`, a fully qualified name with a trailing dot.
     pub fn addresses(&self, name: &str) -> Vec<String> {
-        let output = self.read(&[name, "A"]);
+        let output = self.read_zone(&[name, "A"]);
         // [example.com.] www.example.com. 5 A 192.0.2.1
         let lines = output.lines().filter(|line| line.contains(" A "));
         let mut addresses: Vec<_> = lines
@@ -130,38 +130,38 @@ impl Knot {
     }
 
     /// Returns all TXT records of the zone, one line each.
-    pub fn texts(&self) -> Vec<String> {
-        let output = self.read(&[]);
+    pub fn txt_records(&self) -> Vec<String> {
+        let output = self.read_zone(&[]);
         let lines = output.lines().filter(|line| line.contains(" TXT "));
         lines.map(str::to_owned).collect()
     }
 
     /// Replaces the record sets of `owner`, a name relative to the zone, with `records` such as `A 192.0.2.1`. A type
     /// without data deletes that record set.
-    pub fn set(&self, owner: &str, records: &[&str]) {
+    pub fn set_records(&self, owner: &str, records: &[&str]) {
         let types: BTreeSet<_> = records
             .iter()
             .filter_map(|record| record.split(' ').next())
             .collect();
-        self.control(&["zone-begin", "example.com"]);
+        self.knotc(&["zone-begin", "example.com"]);
         for record_type in types {
             // The record set may not exist, in which case this fails harmlessly.
-            self.control(&["zone-unset", "example.com", owner, record_type]);
+            self.knotc(&["zone-unset", "example.com", owner, record_type]);
         }
         for record in records {
             let (record_type, data) = record.split_once(' ').unwrap_or((record, ""));
             if !data.is_empty() {
-                self.control(&["zone-set", "example.com", owner, "1", record_type, data]);
+                self.knotc(&["zone-set", "example.com", owner, "1", record_type, data]);
             }
         }
-        self.control(&["zone-commit", "example.com"]);
+        self.knotc(&["zone-commit", "example.com"]);
     }
 
-    fn read(&self, filter: &[&str]) -> String {
-        self.control(&[&["zone-read", "example.com"], filter].concat())
+    fn read_zone(&self, filter: &[&str]) -> String {
+        self.knotc(&[&["zone-read", "example.com"], filter].concat())
     }
 
-    fn control(&self, arguments: &[&str]) -> String {
+    fn knotc(&self, arguments: &[&str]) -> String {
         let config = self.directory.path().join("knot.conf");
         let mut command = Command::new("knotc");
         let output = command.arg("-c").arg(config).args(arguments).output().unwrap();
@@ -175,14 +175,14 @@ impl Knot {
     }
 
     /// Restarts the server with the same address and data.
-    pub fn start_again(&mut self) {
-        self.child = run(self.directory.path(), &self.start);
-        assert!(self.listens(), "knotd failed to restart");
+    pub fn restart(&mut self) {
+        self.child = spawn_knotd(self.directory.path(), &self.options);
+        assert!(self.wait_listening(), "knotd failed to restart");
     }
 
     /// Waits until the server accepts connections. Returns `false` if it exits instead.
-    fn listens(&mut self) -> bool {
-        let deadline = Instant::now() + LIMIT;
+    fn wait_listening(&mut self) -> bool {
+        let deadline = Instant::now() + START_TIMEOUT;
         while Instant::now() < deadline {
             if self.child.try_wait().unwrap().is_some() {
                 return false;
@@ -193,7 +193,7 @@ impl Knot {
             }
             std::thread::yield_now();
         }
-        panic!("knotd is not listening after {LIMIT:?}");
+        panic!("knotd is not listening after {START_TIMEOUT:?}");
     }
 }
 
@@ -203,19 +203,19 @@ impl Drop for Knot {
     }
 }
 
-fn free(ip: Ipv4Addr) -> SocketAddr {
+fn free_address(ip: Ipv4Addr) -> SocketAddr {
     let listener = TcpListener::bind((ip, 0)).unwrap();
     listener.local_addr().unwrap()
 }
 
-fn run(directory: &Path, options: &Start) -> Child {
+fn spawn_knotd(directory: &Path, options: &StartOptions) -> Child {
     let config = directory.join("knot.conf");
     let program = ["/usr/sbin/knotd", "/usr/bin/knotd"].map(PathBuf::from);
     let program = program.into_iter().find(|program| program.is_file());
     let program = program.expect("knotd should be installed; run `make test-deps`");
-    let mut command = match options.end {
-        End::Namespace => Command::new(program),
-        End::Thread => {
+    let mut command = match options.cleanup {
+        Cleanup::WithNamespace => Command::new(program),
+        Cleanup::WithThread => {
             let mut setpriv = Command::new("setpriv");
             setpriv.args(["--pdeathsig", "KILL"]).arg(program);
             setpriv
@@ -238,7 +238,7 @@ fn write_config(directory: &Path, address: SocketAddr) {
     let config = format!(
         "server:\n  rundir: {path}\n  listen: {ip}@{port}\n  udp-workers: 1\n  tcp-workers: 1\n  background-workers: 1\n\
          database:\n  storage: {path}\n\
-         key:\n  - id: fleet\n    algorithm: hmac-sha256\n    secret: {SECRET}\n\
+         key:\n  - id: fleet\n    algorithm: hmac-sha256\n    secret: {TSIG_SECRET}\n\
          \x20 - id: updater\n    algorithm: hmac-sha256\n    secret: {SECRET}\n\
          acl:\n  - id: fleet\n    key: fleet\n    action: [transfer, update]\n\
          \x20 - id: updater\n    key: updater\n    action: [update]\n\

@@ -13,21 +13,21 @@
 //!
 //! - [`host`]: the privileges and programs that tests need.
 //! - [`namespace`], [`network`], [`delay`]: namespaces, the switch, partitions and latency.
-//! - [`fleet`], [`node`], [`agent`], [`process`]: the fleet under test and its processes.
+//! - [`fleet`], [`node`], [`wait_agent_process`], [`write_process`]: the fleet under test and its processes.
 //! - [`ca`], [`client`], [`terminal`]: identities, and the CLI with and without a terminal.
-//! - [`systemd`], [`site`], [`package`]: machines with a real systemd, and the Debian package that they install.
+//! - [`systemd`], [`site`], [`package`]: machine_loss with a real systemd, and the Debian package that they install.
 //! - [`deadline`], [`scratch`]: polling with timeouts, and temporary directories.
 //!
 //! # Traffic and specs
 //!
-//! - [`backend`], [`request`], [`load`], [`keep_alive`]: HTTP servers, single requests and load generators.
+//! - [`backend`], [`request`], [`load`], [`spawn_watchdog`]: HTTP servers, single requests and load generators.
 //! - [`certificate`]: TLS certificates for frontends.
 //! - [`spec`], [`day`]: basic specs, and a day's worth of realistic spec changes.
 //!
 //! # Fault injection
 //!
 //! - [`fault`], [`fault_runner`]: the faults, and the guarantees that must hold despite them.
-//! - [`disk`], [`clock`], [`cpu`]: failing disks, clock skew and CPU starvation.
+//! - [`disk`], [`frozen_clock`], [`cpu`]: failing disks, clock skew and CPU starvation.
 //! - [`flood`], [`raw_peer`], [`forged_gossip`], [`protobuf`]: connection floods and misbehaving peers.
 //! - [`packet_capture`]: a record of the packets in a namespace.
 //!
@@ -42,7 +42,7 @@
 //! # Feature fixtures
 //!
 //! - [`vip`], [`elastic_ip`], [`dns_fleet`]: fleets with VIPs, Elastic IPs or DNS records.
-//! - [`elb`]: a fleet that is managed through the ELB-compatible API.
+//! - [`elb_config`]: a fleet that is managed through the ELB-compatible API.
 //! - [`demo`]: `hafleet demo`.
 //! - [`doc_runner`]: executes the commands on a page of the manual.
 //! - [`released`]: the interfaces and stored data of earlier releases.
@@ -56,7 +56,7 @@
 )]
 
 pub mod agent;
-pub mod authority;
+pub mod ca;
 pub mod aws;
 pub mod backend;
 pub mod certificate;
@@ -68,20 +68,20 @@ pub mod delay;
 pub mod demo;
 pub mod disk;
 pub mod docker;
-pub mod elastic;
+pub mod elastic_ip;
 pub mod elb;
 pub mod etcd;
-pub mod existing;
+pub mod site;
 pub mod fault;
 pub mod fleet;
 pub mod flood;
-pub mod hearsay;
-pub mod kept;
+pub mod forged_gossip;
+pub mod keep_alive;
 pub mod knot;
-pub mod listed;
+pub mod server_list;
 pub mod load;
-pub mod machine;
-pub mod moving;
+pub mod host;
+pub mod vip;
 pub mod namespace;
 pub mod network;
 pub mod node;
@@ -90,26 +90,26 @@ pub mod pebble;
 pub mod process;
 pub mod prometheus;
 pub mod protobuf;
-pub mod published;
-pub mod refusing;
+pub mod dns_fleet;
+pub mod failing_acme;
 pub mod released;
 pub mod request;
 pub mod scratch;
 pub mod spec;
-pub mod starve;
+pub mod cpu;
 pub mod statsd;
-pub mod stranger;
+pub mod raw_peer;
 pub mod systemd;
 pub mod terminal;
-pub mod trial;
-pub mod typed;
-pub mod wire;
+pub mod fault_runner;
+pub mod doc_runner;
+pub mod packet_capture;
 
-pub use client::{Client, Finished};
-pub use deadline::{is_long, lasting, wait_for, wait_until, while_it_lasts};
+pub use client::{CliClient, CommandOutput};
+pub use deadline::{is_long_run, short_or_full, wait_for, wait_until, repeat_for};
 pub use fault::Fault;
 pub use fleet::Fleet;
-pub use machine::can_make_namespaces;
+pub use host::can_create_namespaces;
 pub use namespace::Namespace;
 pub use node::Node;
-pub use trial::Trial;
+pub use fault_runner::FaultRunner;

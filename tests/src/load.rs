@@ -16,13 +16,13 @@ use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep_until};
 
 use crate::namespace::Namespace;
-use crate::request::{Fault, ask, runtime};
+use crate::request::{RequestError, http_get, runtime};
 
 /// The timeout of one request, which allows for two retransmissions of a lost SYN.
-const LIMIT: Duration = Duration::from_secs(8);
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(8);
 
 #[derive(Debug, Clone)]
-pub struct Plan {
+pub struct LoadPlan {
     /// The addresses to send requests to, in round-robin order.
     pub targets: Vec<SocketAddr>,
     /// The total number of requests per second across all targets.
@@ -33,26 +33,26 @@ pub struct Plan {
 #[derive(Debug)]
 pub struct Load {
     stop: Arc<AtomicBool>,
-    thread: Option<JoinHandle<Outcome>>,
+    thread: Option<JoinHandle<LoadStats>>,
 }
 
 /// The results of a load generator's requests.
 #[derive(Debug, Clone)]
-pub struct Outcome {
+pub struct LoadStats {
     /// The number of requests started.
     pub sent: u64,
     /// The number of failed requests, by error.
-    pub faults: BTreeMap<Fault, u64>,
+    pub errors: BTreeMap<RequestError, u64>,
     /// The latency of successful requests in microseconds, from the scheduled time to the end of the response.
     pub latency: Histogram<u64>,
 }
 
 impl Load {
     /// Starts sending requests from `namespace`.
-    pub fn start(namespace: &Namespace, plan: Plan) -> Self {
+    pub fn start(namespace: &Namespace, plan: LoadPlan) -> Self {
         let stop = Arc::new(AtomicBool::new(false));
         let stopped = Arc::clone(&stop);
-        let thread = namespace.thread(move || runtime().block_on(run(plan, &stopped)));
+        let thread = namespace.spawn_thread(move || runtime().block_on(run(plan, &stopped)));
         Self {
             stop,
             thread: Some(thread),
@@ -60,7 +60,7 @@ impl Load {
     }
 
     /// Stops sending, waits for requests in flight, and returns the results.
-    pub fn stop(mut self) -> Outcome {
+    pub fn stop(mut self) -> LoadStats {
         self.stop.store(true, Ordering::Relaxed);
         let thread = self.thread.take().expect("load should be stopped only once");
         thread
@@ -73,7 +73,7 @@ impl Load {
     /// # Panics
     /// Panics if a request failed.
     #[track_caller]
-    pub fn stop_whole(self) -> Outcome {
+    pub fn stop_expecting_no_errors(self) -> LoadStats {
         let stats = self.stop();
         assert_eq!(stats.failed(), 0, "{stats}");
         stats
@@ -89,8 +89,8 @@ impl Drop for Load {
     }
 }
 
-async fn run(plan: Plan, stopped: &AtomicBool) -> Outcome {
-    let mut stats = Outcome::default();
+async fn run(plan: LoadPlan, stopped: &AtomicBool) -> LoadStats {
+    let mut stats = LoadStats::default();
     let mut in_flight = JoinSet::new();
     let (start, interval) = (Instant::now(), Duration::from_secs(1) / plan.rate);
     for (number, target) in plan.targets.iter().cycle().enumerate() {
@@ -101,43 +101,43 @@ async fn run(plan: Plan, stopped: &AtomicBool) -> Outcome {
         }
         let target = *target;
         in_flight
-            .spawn(async move { (ask(target, "/", LIMIT).await.map(drop), scheduled.elapsed()) });
+            .spawn(async move { (http_get(target, "/", REQUEST_TIMEOUT).await.map(drop), scheduled.elapsed()) });
         stats.sent += 1;
         while let Some(finished) = in_flight.try_join_next() {
-            stats.count(finished.expect("request task should not panic"));
+            stats.record(finished.expect("request task should not panic"));
         }
     }
     while let Some(finished) = in_flight.join_next().await {
-        stats.count(finished.expect("request task should not panic"));
+        stats.record(finished.expect("request task should not panic"));
     }
     stats
 }
 
-impl Default for Outcome {
+impl Default for LoadStats {
     fn default() -> Self {
         let latency =
             Histogram::new_with_bounds(1, 60_000_000, 3).expect("histogram bounds should be valid");
         Self {
             sent: 0,
-            faults: BTreeMap::new(),
+            errors: BTreeMap::new(),
             latency,
         }
     }
 }
 
-impl Outcome {
-    fn count(&mut self, (result, latency): (Result<(), Fault>, Duration)) {
+impl LoadStats {
+    fn record(&mut self, (result, latency): (Result<(), RequestError>, Duration)) {
         match result {
             Ok(()) => self
                 .latency
                 .saturating_record(u64::try_from(latency.as_micros()).unwrap_or(u64::MAX)),
-            Err(error) => *self.faults.entry(error).or_default() += 1,
+            Err(error) => *self.errors.entry(error).or_default() += 1,
         }
     }
 
     /// Returns the total number of failed requests.
     pub fn failed(&self) -> u64 {
-        self.faults.values().sum()
+        self.errors.values().sum()
     }
 
     /// Returns the latency at the given percentile.
@@ -146,10 +146,10 @@ impl Outcome {
     }
 }
 
-impl fmt::Display for Outcome {
+impl fmt::Display for LoadStats {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "{} requests, {} failed", self.sent, self.failed())?;
-        for (error, count) in &self.faults {
+        for (error, count) in &self.errors {
             write!(f, ", {count} {error}")?;
         }
         let [p50, p99, p999] =

@@ -14,11 +14,11 @@ use std::thread::{self, JoinHandle};
 
 use rustix::thread::{LinkNameSpaceType, move_into_link_name_space};
 
-use crate::machine;
+use crate::host;
 use crate::process::Process;
-use crate::scratch::{is_left_over, own_name};
+use crate::scratch::{is_leftover, process_prefix};
 
-const FOLDER: &str = "/run/netns";
+const NETNS_DIR: &str = "/run/netns";
 
 /// A network namespace. Dropping it kills all its processes and removes it.
 #[derive(Debug)]
@@ -32,12 +32,12 @@ impl Namespace {
         static SWEPT: Once = Once::new();
         static COUNT: AtomicU32 = AtomicU32::new(0);
         SWEPT.call_once(|| {
-            machine::expect_programs();
-            sweep();
+            host::assert_prerequisites();
+            remove_leftovers();
         });
         let name = format!(
             "{}-{}-{role}",
-            own_name(),
+            process_prefix(),
             COUNT.fetch_add(1, Ordering::Relaxed)
         );
         ip(&["netns", "add", &name]);
@@ -53,7 +53,7 @@ impl Namespace {
 
     /// Runs `work` in the namespace and returns its result. A panic propagates to the caller.
     pub fn run<T: Send>(&self, work: impl FnOnce() -> T + Send) -> T {
-        let handle = self.entry();
+        let handle = self.open_handle();
         thread::scope(|scope| {
             let worker = scope.spawn(|| {
                 enter(&handle);
@@ -64,11 +64,11 @@ impl Namespace {
     }
 
     /// Runs `work` in the namespace on a background thread.
-    pub fn thread<T: Send + 'static>(
+    pub fn spawn_thread<T: Send + 'static>(
         &self,
         work: impl FnOnce() -> T + Send + 'static,
     ) -> JoinHandle<T> {
-        let handle = self.entry();
+        let handle = self.open_handle();
         thread::spawn(move || {
             enter(&handle);
             work()
@@ -104,10 +104,10 @@ impl Namespace {
     }
 
     fn path(&self) -> PathBuf {
-        PathBuf::from(FOLDER).join(&self.name)
+        PathBuf::from(NETNS_DIR).join(&self.name)
     }
 
-    fn entry(&self) -> File {
+    fn open_handle(&self) -> File {
         File::open(self.path()).expect("namespace file should exist")
     }
 }
@@ -141,7 +141,7 @@ pub(crate) fn ip(arguments: &[&str]) -> String {
 /// meantime.
 fn remove(name: &str) {
     for _ in 0..10 {
-        let processes = Process::all_in(&PathBuf::from(FOLDER).join(name));
+        let processes = Process::all_in(&PathBuf::from(NETNS_DIR).join(name));
         if processes.is_empty() {
             break;
         }
@@ -151,14 +151,14 @@ fn remove(name: &str) {
     let _ = Command::new("ip").args(["netns", "delete", name]).output();
 }
 
-fn sweep() {
-    let Ok(entries) = fs::read_dir(FOLDER) else {
+fn remove_leftovers() {
+    let Ok(entries) = fs::read_dir(NETNS_DIR) else {
         return;
     };
     let names = entries
         .flatten()
         .filter_map(|entry| entry.file_name().into_string().ok());
     names
-        .filter(|name| is_left_over(name))
+        .filter(|name| is_leftover(name))
         .for_each(|name| remove(&name));
 }

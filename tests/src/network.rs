@@ -32,7 +32,7 @@ const RULES: &str = "table bridge cuts {
 #[derive(Debug)]
 pub struct Network {
     switch: Namespace,
-    count: AtomicU32,
+    next_port: AtomicU32,
     /// The names of the bridge ports, by the address that was attached.
     ports: Mutex<BTreeMap<Ipv4Addr, String>>,
 }
@@ -54,7 +54,7 @@ impl Network {
         switch.output(Command::new("nft").arg(RULES));
         Self {
             switch,
-            count: AtomicU32::new(0),
+            next_port: AtomicU32::new(0),
             ports: Mutex::default(),
         }
     }
@@ -62,7 +62,7 @@ impl Network {
     /// Connects `namespace` to the switch with `address` in a /24 subnet.
     pub fn attach(&self, namespace: &Namespace, address: Ipv4Addr) {
         let (switch, name) = (self.switch.name(), namespace.name());
-        let port = format!("port{}", self.count.fetch_add(1, Ordering::Relaxed));
+        let port = format!("port{}", self.next_port.fetch_add(1, Ordering::Relaxed));
         self.ports().insert(address, port.clone());
         let veth_arguments = ["type", "veth", "peer", "name", "eth0", "netns", name];
         ip(&[&["-n", switch, "link", "add", &port][..], &veth_arguments].concat());
@@ -89,15 +89,15 @@ impl Network {
 
     /// Drops all frames to and from the port of `address`. The link stays up.
     pub fn unplug(&self, address: Ipv4Addr) {
-        self.change_gone("add", address);
+        self.update_unplugged("add", address);
     }
 
     /// Undoes [`Self::unplug`].
     pub fn plug(&self, address: Ipv4Addr) {
-        self.change_gone("delete", address);
+        self.update_unplugged("delete", address);
     }
 
-    fn change_gone(&self, verb: &str, address: Ipv4Addr) {
+    fn update_unplugged(&self, verb: &str, address: Ipv4Addr) {
         let port = format!("{{ {} }}", self.ports()[&address]);
         let arguments = [verb, "element", "bridge", "cuts", "gone", &port];
         self.switch.output(Command::new("nft").args(arguments));
@@ -108,34 +108,34 @@ impl Network {
     }
 
     /// Allows or blocks VRRP, which most cloud networks block.
-    pub fn let_vrrp(&self, allowed: bool) {
+    pub fn set_vrrp_allowed(&self, allowed: bool) {
         let verb = if allowed { "delete" } else { "add" };
         let arguments = [verb, "element", "bridge", "cuts", "protocols", "{ vrrp }"];
         self.switch.output(Command::new("nft").args(arguments));
     }
 
     /// Drops all packets between `first` and `second`.
-    pub fn cut(&self, first: Ipv4Addr, second: Ipv4Addr) {
-        self.change("add", &[(first, second), (second, first)]);
+    pub fn partition(&self, first: Ipv4Addr, second: Ipv4Addr) {
+        self.update_partitions("add", &[(first, second), (second, first)]);
     }
 
     /// Undoes [`Self::partition`].
     pub fn heal(&self, first: Ipv4Addr, second: Ipv4Addr) {
-        self.change("delete", &[(first, second), (second, first)]);
+        self.update_partitions("delete", &[(first, second), (second, first)]);
     }
 
     /// Drops packets from `from` to `to`, but not in the opposite direction.
-    pub fn cut_one_way(&self, from: Ipv4Addr, to: Ipv4Addr) {
-        self.change("add", &[(from, to)]);
+    pub fn partition_one_way(&self, from: Ipv4Addr, to: Ipv4Addr) {
+        self.update_partitions("add", &[(from, to)]);
     }
 
     /// Undoes [`Self::partition_one_way`].
     pub fn heal_one_way(&self, from: Ipv4Addr, to: Ipv4Addr) {
-        self.change("delete", &[(from, to)]);
+        self.update_partitions("delete", &[(from, to)]);
     }
 
     /// Randomly drops `percent` percent of the packets between `first` and `second`.
-    pub fn lose(&self, first: Ipv4Addr, second: Ipv4Addr, percent: u8) {
+    pub fn add_packet_loss(&self, first: Ipv4Addr, second: Ipv4Addr, percent: u8) {
         for (from, to) in [(first, second), (second, first)] {
             let rule = format!(
                 "add rule bridge cuts lossy ip saddr {from} ip daddr {to} numgen random mod 100 < {percent} drop"
@@ -145,12 +145,12 @@ impl Network {
     }
 
     /// Removes all random packet loss.
-    pub fn lose_nothing(&self) {
+    pub fn clear_packet_loss(&self) {
         let flush = ["flush", "chain", "bridge", "cuts", "lossy"];
         self.switch.output(Command::new("nft").args(flush));
     }
 
-    fn change(&self, verb: &str, directions: &[(Ipv4Addr, Ipv4Addr)]) {
+    fn update_partitions(&self, verb: &str, directions: &[(Ipv4Addr, Ipv4Addr)]) {
         let directions: Vec<_> = directions
             .iter()
             .map(|(from, to)| format!("{from} . {to}"))

@@ -5,7 +5,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
-use crate::agent::{Agent, PORT, Settings, log_tail};
+use crate::agent::{Agent, PORT, AgentSettings, log_tail};
 use crate::deadline::{wait_for, wait_until};
 use crate::namespace::Namespace;
 use crate::process::Process;
@@ -14,19 +14,19 @@ use crate::spec::TRAFFIC_PORT;
 /// A node whose agent and HAProxy can be killed, suspended and started independently.
 #[derive(Debug)]
 pub struct Node {
-    settings: Settings,
+    settings: AgentSettings,
     agent: Mutex<Option<Agent>>,
-    has_no_seeds: AtomicBool,
+    omits_seeds: AtomicBool,
     namespace: Namespace,
 }
 
 impl Node {
     /// Creates a node without starting its agent.
-    pub fn new(settings: Settings, namespace: Namespace) -> Self {
+    pub fn new(settings: AgentSettings, namespace: Namespace) -> Self {
         Self {
             settings,
             agent: Mutex::new(None),
-            has_no_seeds: AtomicBool::new(false),
+            omits_seeds: AtomicBool::new(false),
             namespace,
         }
     }
@@ -39,12 +39,12 @@ impl Node {
         self.settings.address
     }
 
-    pub fn settings(&self) -> &Settings {
+    pub fn settings(&self) -> &AgentSettings {
         &self.settings
     }
 
     /// Returns the settings for modification. Changes take effect at the agent's next start.
-    pub fn settings_mut(&mut self) -> &mut Settings {
+    pub fn settings_mut(&mut self) -> &mut AgentSettings {
         &mut self.settings
     }
 
@@ -58,25 +58,25 @@ impl Node {
     }
 
     /// Returns the address of HAProxy's frontend.
-    pub fn traffic(&self) -> SocketAddr {
+    pub fn traffic_address(&self) -> SocketAddr {
         (self.address(), TRAFFIC_PORT).into()
     }
 
     /// Sets whether the agent's configuration includes seeds, from its next start on.
-    pub fn tell_seeds(&self, enabled: bool) {
-        self.has_no_seeds.store(!enabled, Ordering::Relaxed);
+    pub fn set_seeds_enabled(&self, enabled: bool) {
+        self.omits_seeds.store(!enabled, Ordering::Relaxed);
     }
 
     pub fn start_agent(&self) {
         let mut settings = self.settings.clone();
-        if self.has_no_seeds.load(Ordering::Relaxed) {
+        if self.omits_seeds.load(Ordering::Relaxed) {
             settings.seeds.clear();
         }
-        self.start_agent_as(&settings);
+        self.start_agent_with(&settings);
     }
 
     /// Starts the agent with `settings` instead of the node's own.
-    pub fn start_agent_as(&self, settings: &Settings) {
+    pub fn start_agent_with(&self, settings: &AgentSettings) {
         let agent = Agent::start(&self.namespace, settings);
         *self.agent() = Some(agent);
     }
@@ -99,32 +99,32 @@ impl Node {
     }
 
     /// Suspends the agent with SIGSTOP until [`Self::resume_agent`].
-    pub fn stop_agent(&self) {
-        self.with_agent(|agent| agent.stop());
+    pub fn suspend_agent(&self) {
+        self.with_agent(|agent| agent.suspend());
     }
 
     /// Resumes the agent with SIGCONT.
-    pub fn go_on(&self) {
-        self.with_agent(|agent| agent.go_on());
+    pub fn resume_agent(&self) {
+        self.with_agent(|agent| agent.resume());
     }
 
     pub fn agent_process(&self) -> Process {
         self.with_agent(|agent| agent.process())
     }
 
-    pub fn has_agent(&self) -> bool {
+    pub fn is_agent_running(&self) -> bool {
         self.agent()
             .as_mut()
-            .is_some_and(|agent| agent.ended().is_none())
+            .is_some_and(|agent| agent.exit_status().is_none())
     }
 
     /// Waits for the agent to exit on its own, and returns its last log lines.
     ///
     /// # Panics
     /// Panics if the agent keeps running.
-    pub fn wait_ended(&self) -> String {
+    pub fn wait_agent_exit(&self) -> String {
         wait_until("the agent exits on its own", Duration::from_secs(30), || {
-            !self.has_agent()
+            !self.is_agent_running()
         });
         self.log_tail(5)
     }
@@ -135,7 +135,7 @@ impl Node {
     }
 
     /// Lists the node's HAProxy processes. There is briefly more than one during a reload.
-    pub fn haproxies(&self) -> Vec<Process> {
+    pub fn haproxy_processes(&self) -> Vec<Process> {
         let processes = self.namespace.processes();
         processes.into_iter()
             .filter(|process| process.program == "haproxy")
@@ -147,7 +147,7 @@ impl Node {
         wait_for(
             "the node has exactly one HAProxy process",
             Duration::from_secs(20),
-            || match self.haproxies().as_slice() {
+            || match self.haproxy_processes().as_slice() {
                 [process] => Ok(process.clone()),
                 processes => Err(format!("{} has {processes:?}", self.id())),
             },
@@ -156,7 +156,7 @@ impl Node {
 
     /// Returns the last `lines` lines of the agent's log.
     pub fn log_tail(&self, lines: usize) -> String {
-        log_tail(&self.settings.log(), lines)
+        log_tail(&self.settings.log_path(), lines)
     }
 
     /// Waits until the agent's log contains `fragment`.

@@ -6,14 +6,14 @@ use std::os::unix::fs::symlink;
 use std::path::Path;
 use std::process::Command;
 
-use crate::existing::{AgentsUnit, UNIT};
-use crate::machine::repository;
+use crate::site::{AgentUnit, AGENT_UNIT};
+use crate::host::repository_root;
 
 /// Builds `directory/hafleet_<version>.deb` and copies `program` into `directory`, which machines see as `/srv`.
 ///
 /// # Panics
 /// Panics if the package cannot be built.
-pub fn pack(directory: &Path, version: u32, program: &Path) {
+pub fn build_deb(directory: &Path, version: u32, program: &Path) {
     let binary_name = format!("hafleet-{version}");
     fs::copy(program, directory.join(&binary_name)).expect("binary should be copied");
     let root = directory.join(format!("package-{version}"));
@@ -23,11 +23,11 @@ pub fn pack(directory: &Path, version: u32, program: &Path) {
         path
     };
     symlink(Path::new("/srv").join(binary_name), staged_path("usr/bin/hafleet")).expect("symlink should be created");
-    let unit = AgentsUnit::new(&std::collections::BTreeMap::new());
+    let unit = AgentUnit::new(&std::collections::BTreeMap::new());
     let unit = unit.text().replace("/usr/local/bin/", "/usr/bin/");
-    fs::write(staged_path(&format!("units/{UNIT}")), unit).expect("unit file should be writable");
+    fs::write(staged_path(&format!("units/{AGENT_UNIT}")), unit).expect("unit file should be writable");
 
-    let source = repository().join("deploy/debian");
+    let source = repository_root().join("deploy/debian");
     let users = staged_path("usr/lib/sysusers.d/hafleet.conf");
     fs::copy(source.join("hafleet.sysusers"), users).expect("sysusers file should be copied");
     for script in ["postinst", "prerm", "postrm"] {

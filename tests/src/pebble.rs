@@ -7,9 +7,9 @@ use std::time::Duration;
 
 use rcgen::{CertificateParams, KeyPair};
 
-use crate::machine::repository;
+use crate::host::repository_root;
 use crate::namespace::Namespace;
-use crate::scratch::Scratch;
+use crate::scratch::ScratchDir;
 use crate::wait_until;
 
 const PORT: u16 = 14_000;
@@ -17,25 +17,25 @@ const PORT: u16 = 14_000;
 const HTTP_PORT: u16 = 80;
 
 /// The name that identifies Pebble in CAA records.
-pub const IDENTITY: &str = "pebble.letsencrypt.org";
+pub const CAA_IDENTITY: &str = "pebble.letsencrypt.org";
 
 /// The key ID and HMAC key for external account binding (EAB).
-pub const CUSTOMER: (&str, &str) = ("customer-1", "YSBrZXkgb2YgdGhpcnR5LXR3byBieXRlcywgb3Igc28u");
+pub const EAB_CREDENTIALS: (&str, &str) = ("customer-1", "YSBrZXkgb2YgdGhpcnR5LXR3byBieXRlcywgb3Igc28u");
 
 /// A running Pebble, which is killed on drop.
 #[derive(Debug)]
 pub struct Pebble {
     child: Child,
     address: Ipv4Addr,
-    authority: String,
+    ca_pem: String,
     log: PathBuf,
 }
 
 #[derive(Default)]
-struct Told<'a> {
+struct PebbleOptions<'a> {
     environment: &'a [(&'a str, &'a str)],
     arguments: &'a [&'a str],
-    for_customers: bool,
+    requires_eab: bool,
 }
 
 impl Pebble {
@@ -46,12 +46,12 @@ impl Pebble {
     pub fn start(
         namespace: &Namespace,
         address: Ipv4Addr,
-        scratch: &Scratch,
+        scratch: &ScratchDir,
         environment: &[(&str, &str)],
     ) -> Self {
-        let options = Told {
+        let options = PebbleOptions {
             environment,
-            ..Told::default()
+            ..PebbleOptions::default()
         };
         Self::start_with(namespace, address, scratch, &options)
     }
@@ -60,16 +60,16 @@ impl Pebble {
     ///
     /// # Panics
     /// Panics if Pebble is not installed or fails to start.
-    pub fn start_for_customers(
+    pub fn start_with_eab(
         namespace: &Namespace,
         address: Ipv4Addr,
-        scratch: &Scratch,
+        scratch: &ScratchDir,
         environment: &[(&str, &str)],
     ) -> Self {
-        let options = Told {
+        let options = PebbleOptions {
             environment,
-            for_customers: true,
-            ..Told::default()
+            requires_eab: true,
+            ..PebbleOptions::default()
         };
         Self::start_with(namespace, address, scratch, &options)
     }
@@ -78,18 +78,18 @@ impl Pebble {
     ///
     /// # Panics
     /// Panics if Pebble is not installed or fails to start.
-    pub fn start_asking(
+    pub fn start_with_resolver(
         dns: SocketAddr,
         namespace: &Namespace,
         address: Ipv4Addr,
-        scratch: &Scratch,
+        scratch: &ScratchDir,
         environment: &[(&str, &str)],
     ) -> Self {
         let arguments = ["-dnsserver", &dns.to_string()];
-        let options = Told {
+        let options = PebbleOptions {
             environment,
             arguments: &arguments,
-            ..Told::default()
+            ..PebbleOptions::default()
         };
         Self::start_with(namespace, address, scratch, &options)
     }
@@ -97,10 +97,10 @@ impl Pebble {
     fn start_with(
         namespace: &Namespace,
         address: Ipv4Addr,
-        scratch: &Scratch,
-        options: &Told<'_>,
+        scratch: &ScratchDir,
+        options: &PebbleOptions<'_>,
     ) -> Self {
-        let program = repository().join(".tools/pebble/pebble");
+        let program = repository_root().join(".tools/pebble/pebble");
         assert!(
             program.is_file(),
             "{} is missing; run `make test-tools`",
@@ -115,8 +115,8 @@ impl Pebble {
             "privateKey": scratch.file("pebble.key", &key.serialize_pem()),
             "httpPort": HTTP_PORT,
             "tlsPort": 443,
-            "externalAccountBindingRequired": options.for_customers,
-            "externalAccountMACKeys": {CUSTOMER.0: CUSTOMER.1},
+            "externalAccountBindingRequired": options.requires_eab,
+            "externalAccountMACKeys": {EAB_CREDENTIALS.0: EAB_CREDENTIALS.1},
             "profiles": {"default": {"description": "usual", "validityPeriod": 5_529_600}},
         }});
         let settings = scratch.file("pebble.json", &settings.to_string());
@@ -139,35 +139,35 @@ impl Pebble {
         Self {
             child,
             address,
-            authority: ca_pem,
+            ca_pem,
             log: log_path,
         }
     }
 
     /// Counts the log lines that contain `fragment`, such as `Issued certificate`.
-    pub fn count(&self, fragment: &str) -> usize {
+    pub fn count_log_lines(&self, fragment: &str) -> usize {
         let log = std::fs::read_to_string(&self.log).unwrap_or_default();
         log.lines().filter(|line| line.contains(fragment)).count()
     }
 
-    pub fn directory(&self) -> String {
+    pub fn directory_url(&self) -> String {
         format!("https://{}:{PORT}/dir", self.address)
     }
 
     /// Returns the certificate that clients must trust to connect to Pebble.
-    pub fn authority(&self) -> &str {
-        &self.authority
+    pub fn ca_pem(&self) -> &str {
+        &self.ca_pem
     }
 
     /// Returns an entry for a certificate's `issuers` in a spec. The spec also needs [`Self::files_entry`].
-    pub fn issuer(&self) -> String {
-        let directory = self.directory();
+    pub fn issuers_entry(&self) -> String {
+        let directory = self.directory_url();
         format!("{{name: pebble, directory: '{directory}', ca: pebble.pem}}")
     }
 
     /// Returns the entry for a spec's `files` that contains [`Self::ca_pem`].
-    pub fn file(&self) -> String {
-        format!("pebble.pem: {:?}", self.authority)
+    pub fn files_entry(&self) -> String {
+        format!("pebble.pem: {:?}", self.ca_pem)
     }
 }
 

@@ -86,7 +86,7 @@ impl Process {
     }
 
     /// Returns the sum of user and system CPU time.
-    pub fn processor_time(&self) -> Duration {
+    pub fn cpu_time(&self) -> Duration {
         let stat = fs::read_to_string(format!("/proc/{}/stat", self.pid)).unwrap_or_default();
         let fields = stat.rsplit_once(") ").map_or("", |(_, rest)| rest);
         let ticks: u64 = fields

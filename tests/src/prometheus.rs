@@ -8,42 +8,42 @@ use std::process::{Child, Command, Stdio};
 
 use serde_json::Value;
 
-use crate::agent::Settings;
-use crate::fleet::{Fleet, PATIENCE};
-use crate::machine::repository;
+use crate::agent::AgentSettings;
+use crate::fleet::{Fleet, FLEET_TIMEOUT};
+use crate::host::repository_root;
 use crate::wait_for;
 
 /// The bearer token that agents require for their metrics.
-pub const TOKEN: &str = "a-token-that-is-long-enough-for-this";
+pub const SCRAPE_TOKEN: &str = "a-token-that-is-long-enough-for-this";
 
 /// Enables the agent's dashboard and its metrics endpoint, which requires [`SCRAPE_TOKEN`].
-pub fn watch(settings: &mut Settings) {
-    let token = token_of(settings);
+pub fn enable_monitoring(settings: &mut AgentSettings) {
+    let token = token_path(settings);
     write_token(&token);
-    settings.parts.push(format!(
+    settings.extra_sections.push(format!(
         "[http]\nlisten = \"{}:7443\"\ntls = true\ndashboard = true\ntokens = [{token:?}]\n",
         settings.address
     ));
 }
 
 /// Returns the file from which the agent reads the token.
-pub fn token_of(settings: &Settings) -> PathBuf {
+pub fn token_path(settings: &AgentSettings) -> PathBuf {
     settings.home.join("scrape.token")
 }
 
 /// Writes [`SCRAPE_TOKEN`] to a file that only its owner can read.
 pub fn write_token(file: &Path) {
-    fs::write(file, TOKEN).expect("token file should be writable");
+    fs::write(file, SCRAPE_TOKEN).expect("token file should be writable");
     fs::set_permissions(file, fs::Permissions::from_mode(0o600)).expect("token file mode should be settable");
 }
 
 /// How quickly alerts fire and resolve.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Pace {
+pub enum AlertTiming {
     /// The durations in the shipped rules.
-    Delivered,
+    Shipped,
     /// Every `for` and `keep_firing_for` is shortened to three seconds.
-    Hurried,
+    Shortened,
 }
 
 /// A Prometheus in the fleet's outside namespace, which is killed on drop.
@@ -55,11 +55,11 @@ pub struct Prometheus<'a> {
 
 impl<'a> Prometheus<'a> {
     /// Starts Prometheus with service discovery, scrape and evaluation intervals of one second.
-    pub fn start(fleet: &'a Fleet, timing: Pace) -> Self {
+    pub fn start(fleet: &'a Fleet, timing: AlertTiming) -> Self {
         let directory = fleet.scratch().new_path("prometheus");
         fs::create_dir(&directory).expect("directory should be accessible");
         let read_shipped = |name: &str| {
-            let file = repository().join("deploy/prometheus").join(name);
+            let file = repository_root().join("deploy/prometheus").join(name);
             fs::read_to_string(file).expect("file in deploy/prometheus should be readable")
         };
         let mut rules = String::new();
@@ -67,7 +67,7 @@ impl<'a> Prometheus<'a> {
             let (indent, content) = line.split_at(line.len() - line.trim_start().len());
             let key = content.split_once(':').map(|(name, _)| name);
             let line = match (timing, key) {
-                (Pace::Hurried, Some(name @ ("for" | "keep_firing_for"))) => {
+                (AlertTiming::Shortened, Some(name @ ("for" | "keep_firing_for"))) => {
                     format!("{indent}{name}: 3s")
                 }
                 _ => line.to_owned(),
@@ -77,7 +77,7 @@ impl<'a> Prometheus<'a> {
         fs::write(directory.join("hafleet.rules.yml"), rules).expect("file should be writable");
         let token = directory.join("token");
         write_token(&token);
-        let ca_path = fleet.authority().directory().join("ca.pem");
+        let ca_path = fleet.ca().directory().join("ca.pem");
         let mut config = read_shipped("prometheus.yml")
             .replace(
                 "/etc/prometheus/hafleet.token",
@@ -88,7 +88,7 @@ impl<'a> Prometheus<'a> {
                 &ca_path.display().to_string(),
             )
             .replace("/sd\",", "/sd\", refresh_interval: 1s,");
-        for number in fleet.numbers() {
+        for number in fleet.node_numbers() {
             let address = fleet.node(number).address().to_string();
             config = config.replace(&format!("192.0.2.{}", 10 + number), &address);
         }
@@ -112,7 +112,7 @@ impl<'a> Prometheus<'a> {
     /// Evaluates the PromQL `expression` and returns the resulting series.
     pub fn series(&self, expression: &str) -> Vec<Value> {
         let query = format!("query={expression}");
-        let response = self.ask(&["--data-urlencode", &query], "query");
+        let response = self.api_request(&["--data-urlencode", &query], "query");
         response["data"]["result"]
             .as_array()
             .cloned()
@@ -123,18 +123,18 @@ impl<'a> Prometheus<'a> {
     ///
     /// # Panics
     /// Panics on timeout.
-    pub fn wait(&self, description: &str, expression: &str, count: usize) {
-        wait_for(description, PATIENCE, || match self.series(expression) {
+    pub fn wait_series(&self, description: &str, expression: &str, count: usize) {
+        wait_for(description, FLEET_TIMEOUT, || match self.series(expression) {
             series if series.len() == count => Ok(()),
             series => Err(format!("{expression} has {}: {series:?}", series.len())),
         });
     }
 
-    fn ask(&self, options: &[&str], path: &str) -> Value {
+    fn api_request(&self, options: &[&str], path: &str) -> Value {
         let mut command = Command::new("curl");
         command.args(["-s", "--max-time", "10"]).args(options);
         command.arg(format!("http://127.0.0.1:9090/api/v1/{path}"));
-        serde_json::from_str(&self.fleet.client().finish(command).stdout).unwrap_or_default()
+        serde_json::from_str(&self.fleet.client().run_command(command).stdout).unwrap_or_default()
     }
 }
 

@@ -1,13 +1,13 @@
 //! A minimal protobuf encoder, so that tests can build peer messages without access to the agent's private types.
 
 /// Encodes a length-delimited field: bytes, a string or a nested message.
-pub fn field(number: u8, bytes: &[u8]) -> Vec<u8> {
+pub fn bytes_field(number: u8, bytes: &[u8]) -> Vec<u8> {
     let len = u64::try_from(bytes.len()).expect("length should fit in u64");
     [&[number << 3 | 2][..], &varint(len), bytes].concat()
 }
 
 /// Encodes an integer field as a varint.
-pub fn varying(number: u8, value: u64) -> Vec<u8> {
+pub fn varint_field(number: u8, value: u64) -> Vec<u8> {
     [&[number << 3][..], &varint(value)].concat()
 }
 

@@ -11,7 +11,7 @@ use tokio::time::timeout;
 use crate::namespace::Namespace;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
-pub enum Fault {
+pub enum RequestError {
     /// The connection was refused.
     Refused,
     Reset,
@@ -27,7 +27,7 @@ pub enum Fault {
     Other(ErrorKind),
 }
 
-impl std::fmt::Display for Fault {
+impl std::fmt::Display for RequestError {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         match self {
             Self::Refused => f.write_str("refused"),
@@ -41,7 +41,7 @@ impl std::fmt::Display for Fault {
     }
 }
 
-impl From<std::io::Error> for Fault {
+impl From<std::io::Error> for RequestError {
     fn from(error: std::io::Error) -> Self {
         match error.kind() {
             ErrorKind::ConnectionRefused => Self::Refused,
@@ -58,12 +58,12 @@ impl From<std::io::Error> for Fault {
 
 /// A complete response with status 200.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Answer {
+pub struct HttpResponse {
     head: String,
     pub body: String,
 }
 
-impl Answer {
+impl HttpResponse {
     /// Returns the value of the header `name`, ignoring case.
     pub fn header(&self, name: &str) -> Option<&str> {
         let fields = self
@@ -82,35 +82,35 @@ impl Answer {
 ///
 /// # Errors
 /// Fails unless a complete 200 response arrives within `time_limit`.
-pub async fn ask(address: SocketAddr, path: &str, time_limit: Duration) -> Result<Answer, Fault> {
-    timeout(time_limit, attempt(address, path))
+pub async fn http_get(address: SocketAddr, path: &str, time_limit: Duration) -> Result<HttpResponse, RequestError> {
+    timeout(time_limit, get_once(address, path))
         .await
-        .unwrap_or(Err(Fault::TimedOut))
+        .unwrap_or(Err(RequestError::TimedOut))
 }
 
-async fn attempt(address: SocketAddr, path: &str) -> Result<Answer, Fault> {
+async fn get_once(address: SocketAddr, path: &str) -> Result<HttpResponse, RequestError> {
     let mut stream = TcpStream::connect(address).await?;
     let _ = stream.set_nodelay(true);
     let request = format!("GET {path} HTTP/1.1\r\nHost: {address}\r\nConnection: close\r\n\r\n");
     stream.write_all(request.as_bytes()).await?;
     let mut bytes = Vec::with_capacity(512);
     stream.read_to_end(&mut bytes).await?;
-    read(&bytes)
+    parse_response(&bytes)
 }
 
 /// Parses a response. Returns [`RequestError::Truncated`] while `bytes` is incomplete.
-pub(crate) fn read(bytes: &[u8]) -> Result<Answer, Fault> {
+pub(crate) fn parse_response(bytes: &[u8]) -> Result<HttpResponse, RequestError> {
     let text = String::from_utf8_lossy(bytes);
-    let (head, body) = text.split_once("\r\n\r\n").ok_or(Fault::Truncated)?;
+    let (head, body) = text.split_once("\r\n\r\n").ok_or(RequestError::Truncated)?;
     let status = head
         .split(' ')
         .nth(1)
         .and_then(|status| status.parse().ok())
-        .ok_or(Fault::Truncated)?;
+        .ok_or(RequestError::Truncated)?;
     if status != 200 {
-        return Err(Fault::Status(status));
+        return Err(RequestError::Status(status));
     }
-    let response = Answer {
+    let response = HttpResponse {
         head: head.to_owned(),
         body: body.to_owned(),
     };
@@ -118,7 +118,7 @@ pub(crate) fn read(bytes: &[u8]) -> Result<Answer, Fault> {
         .header("content-length")
         .and_then(|length| length.parse::<usize>().ok());
     match content_length {
-        Some(length) if length != body.len() => Err(Fault::Truncated),
+        Some(length) if length != body.len() => Err(RequestError::Truncated),
         _ => Ok(response),
     }
 }
@@ -127,26 +127,26 @@ pub(crate) fn read(bytes: &[u8]) -> Result<Answer, Fault> {
 ///
 /// # Errors
 /// See [`http_get`].
-pub fn ask_from(
+pub fn http_get_from(
     namespace: &Namespace,
     address: SocketAddr,
     timeout: Duration,
-) -> Result<Answer, Fault> {
-    namespace.run(|| runtime().block_on(ask(address, "/", timeout)))
+) -> Result<HttpResponse, RequestError> {
+    namespace.run(|| runtime().block_on(http_get(address, "/", timeout)))
 }
 
 /// A blocking HTTP connection that is reused across requests.
 #[derive(Debug)]
-pub struct Kept {
+pub struct KeepAliveConnection {
     stream: std::net::TcpStream,
 }
 
-impl Kept {
+impl KeepAliveConnection {
     /// Connects to `address` from `namespace`.
     ///
     /// # Errors
     /// Fails if the connection cannot be established within five seconds.
-    pub fn open(namespace: &Namespace, address: SocketAddr) -> Result<Self, Fault> {
+    pub fn open(namespace: &Namespace, address: SocketAddr) -> Result<Self, RequestError> {
         let timeout = Duration::from_secs(5);
         let stream = namespace.run(|| std::net::TcpStream::connect_timeout(&address, timeout))?;
         stream.set_read_timeout(Some(timeout))?;
@@ -157,7 +157,7 @@ impl Kept {
     ///
     /// # Errors
     /// Fails unless a complete 200 response arrives. The connection is unusable afterwards.
-    pub fn ask(&mut self, path: &str) -> Result<Answer, Fault> {
+    pub fn get(&mut self, path: &str) -> Result<HttpResponse, RequestError> {
         // Use a single write. A second one would wait 40 ms for the delayed ACK of the first.
         let request = format!("GET {path} HTTP/1.1\r\nHost: kept\r\n\r\n");
         self.stream.write_all(request.as_bytes())?;
@@ -165,8 +165,8 @@ impl Kept {
         loop {
             let length = self.stream.read(&mut buffer)?;
             bytes.extend_from_slice(&buffer[..length]);
-            match read(&bytes) {
-                Err(Fault::Truncated) if length > 0 => {}
+            match parse_response(&bytes) {
+                Err(RequestError::Truncated) if length > 0 => {}
                 result => return result,
             }
         }
@@ -188,13 +188,13 @@ mod tests {
     #[test]
     fn body_shorter_than_content_length_is_truncated() {
         let complete = b"HTTP/1.1 200 OK\r\nContent-Length: 2\r\nX-Marker: 7\r\n\r\nhi";
-        let response = read(complete).unwrap();
+        let response = parse_response(complete).unwrap();
         assert_eq!(
             (response.header("x-marker"), response.body.as_str()),
             (Some("7"), "hi")
         );
-        assert_eq!(read(&complete[..complete.len() - 1]), Err(Fault::Truncated));
-        assert_eq!(read(b""), Err(Fault::Truncated));
-        assert_eq!(read(b"HTTP/1.1 503 No\r\n\r\n"), Err(Fault::Status(503)));
+        assert_eq!(parse_response(&complete[..complete.len() - 1]), Err(RequestError::Truncated));
+        assert_eq!(parse_response(b""), Err(RequestError::Truncated));
+        assert_eq!(parse_response(b"HTTP/1.1 503 No\r\n\r\n"), Err(RequestError::Status(503)));
     }
 }

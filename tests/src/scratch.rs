@@ -10,27 +10,27 @@ use tempfile::TempDir;
 use crate::disk::unmount_below;
 
 /// The name prefix of all directories, namespaces and cgroups that tests create. The test's PID follows it.
-pub const PREFIX: &str = "haft";
+pub const NAME_PREFIX: &str = "haft";
 
 /// A temporary directory, which is removed on drop. Its path is short enough for Unix sockets.
 #[derive(Debug)]
-pub struct Scratch {
+pub struct ScratchDir {
     directory: TempDir,
-    files: AtomicU32,
+    next_file_id: AtomicU32,
 }
 
-impl Scratch {
+impl ScratchDir {
     pub fn new() -> Self {
         static SWEPT: Once = Once::new();
-        SWEPT.call_once(sweep);
-        let prefix = format!("{}-", own_name());
+        SWEPT.call_once(remove_leftovers);
+        let prefix = format!("{}-", process_prefix());
         let directory = tempfile::Builder::new()
             .prefix(&prefix)
             .tempdir()
             .expect("temporary directory should be created");
         Self {
             directory,
-            files: AtomicU32::new(0),
+            next_file_id: AtomicU32::new(0),
         }
     }
 
@@ -56,37 +56,37 @@ impl Scratch {
     pub fn new_path(&self, suffix: &str) -> PathBuf {
         self.path().join(format!(
             "{}-{suffix}",
-            self.files.fetch_add(1, Ordering::Relaxed)
+            self.next_file_id.fetch_add(1, Ordering::Relaxed)
         ))
     }
 }
 
-impl Default for Scratch {
+impl Default for ScratchDir {
     fn default() -> Self {
         Self::new()
     }
 }
 
 /// Returns the name prefix of all resources that this process creates.
-pub(crate) fn own_name() -> String {
-    format!("{PREFIX}{}", std::process::id())
+pub(crate) fn process_prefix() -> String {
+    format!("{NAME_PREFIX}{}", std::process::id())
 }
 
 /// Returns whether `name` belongs to a resource of a test process that no longer exists.
-pub(crate) fn is_left_over(name: &str) -> bool {
+pub(crate) fn is_leftover(name: &str) -> bool {
     let owner = name
-        .strip_prefix(PREFIX)
+        .strip_prefix(NAME_PREFIX)
         .and_then(|rest| rest.split('-').next());
     let owner = owner.and_then(|pid| pid.parse::<u32>().ok());
     owner.is_some_and(|pid| !Path::new(&format!("/proc/{pid}")).exists())
 }
 
-fn sweep() {
+fn remove_leftovers() {
     let Ok(entries) = fs::read_dir(std::env::temp_dir()) else {
         return;
     };
     for entry in entries.flatten() {
-        if entry.file_name().to_str().is_some_and(is_left_over) {
+        if entry.file_name().to_str().is_some_and(is_leftover) {
             unmount_below(&entry.path());
             // Another test may be removing it concurrently.
             let _ = fs::remove_dir_all(entry.path());

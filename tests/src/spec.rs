@@ -7,23 +7,23 @@ use std::net::SocketAddr;
 pub const TRAFFIC_PORT: u16 = 8080;
 
 /// The response header that identifies the spec.
-pub const MARKER: &str = "x-marker";
+pub const MARKER_HEADER: &str = "x-marker";
 
 /// Returns a spec with a frontend on [`TRAFFIC_PORT`] that forwards to `servers` and sets [`MARKER_HEADER`] to
 /// `marker`. Changing the marker requires a reload.
-pub fn marked(marker: &str, servers: &[SocketAddr]) -> String {
-    on_ports(marker, &[TRAFFIC_PORT], servers)
+pub fn marked_spec(marker: &str, servers: &[SocketAddr]) -> String {
+    marked_spec_on_ports(marker, &[TRAFFIC_PORT], servers)
 }
 
 /// Like [`marked_spec`], but binds `ports`.
-pub fn on_ports(marker: &str, ports: &[u16], servers: &[SocketAddr]) -> String {
+pub fn marked_spec_on_ports(marker: &str, ports: &[u16], servers: &[SocketAddr]) -> String {
     let mut text = String::from("version: 1\nfrontends:\n  - name: web\n    binds:\n");
     for port in ports {
         writeln!(text, "      - {{ address: node, port: {port} }}").expect("writing to a String cannot fail");
     }
     write!(
         text,
-        "    default_backend: app\n    raw:\n      - http-response set-header {MARKER} {marker}\n\
+        "    default_backend: app\n    raw:\n      - http-response set-header {MARKER_HEADER} {marker}\n\
          backends:\n  - name: app\n    servers:\n"
     )
     .expect("writing to a String cannot fail");

@@ -7,18 +7,18 @@ use std::time::{Duration, Instant};
 
 use serde::Deserialize;
 
-use crate::fleet::{Fleet, PATIENCE};
-use crate::load::{Load, Plan};
-use crate::machine::repository;
+use crate::fleet::{Fleet, FLEET_TIMEOUT};
+use crate::load::{Load, LoadPlan};
+use crate::host::repository_root;
 use crate::namespace::Namespace;
-use crate::scratch::Scratch;
+use crate::scratch::ScratchDir;
 use crate::wait_for;
 
 /// A StatsD server on 127.0.0.1:8125, which is killed on drop.
 #[derive(Debug)]
 pub struct Statsd {
     child: Child,
-    told: PathBuf,
+    output_path: PathBuf,
 }
 
 /// The metrics of one flush interval.
@@ -33,14 +33,14 @@ impl Statsd {
     ///
     /// # Panics
     /// Panics if StatsD is not installed (`make test-tools`).
-    pub fn start(namespace: &Namespace, scratch: &Scratch) -> Self {
-        let program = repository().join(".tools/statsd/node_modules/statsd/stats.js");
+    pub fn start(namespace: &Namespace, scratch: &ScratchDir) -> Self {
+        let program = repository_root().join(".tools/statsd/node_modules/statsd/stats.js");
         assert!(
             program.is_file(),
             "{} is missing; run `make test-tools`",
             program.display()
         );
-        let backend = repository().join("tests/js/statsd_backend.js");
+        let backend = repository_root().join("tests/js/statsd_backend.js");
         let settings = format!(
             "{{port: 8125, address: '127.0.0.1', mgmt_address: '127.0.0.1', flushInterval: 500, backends: [{backend:?}]}}"
         );
@@ -51,12 +51,12 @@ impl Statsd {
         command.arg(program).arg(settings).stdout(output);
         Self {
             child: namespace.spawn(&mut command),
-            told: output_path,
+            output_path,
         }
     }
 
     /// Returns the sum of the counter `name` over all flushes.
-    pub fn counted(&self, name: &str) -> f64 {
+    pub fn counter_total(&self, name: &str) -> f64 {
         let flushes = self.flushes();
         let values = flushes.iter().filter_map(|flush| flush.counters.get(name));
         values.filter_map(serde_json::Value::as_f64).sum()
@@ -73,7 +73,7 @@ impl Statsd {
     }
 
     fn flushes(&self) -> Vec<Flush> {
-        let output = fs::read_to_string(&self.told).unwrap_or_default();
+        let output = fs::read_to_string(&self.output_path).unwrap_or_default();
         let lines = output.lines().filter(|line| line.starts_with('{'));
         // The last line may be incomplete.
         lines
@@ -91,11 +91,11 @@ impl Drop for Statsd {
 
 /// The number of responses from node 1 across a series of reloads, as counted by StatsD and by the clients.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Compared {
+pub struct ResponseCounts {
     /// The responses that the agent reported to StatsD.
-    pub told: u64,
+    pub reported: u64,
     /// The responses that clients received.
-    pub answered: u64,
+    pub received: u64,
 }
 
 /// Reloads the HAProxy of node 1 `reloads` times under `rate` requests per second, each on a new connection, and counts
@@ -105,14 +105,14 @@ pub struct Compared {
 ///
 /// # Panics
 /// Panics if a spec is not served in time.
-pub fn over_reloads(fleet: &Fleet, reloads: u32, rate: u32) -> Compared {
+pub fn count_across_reloads(fleet: &Fleet, reloads: u32, rate: u32) -> ResponseCounts {
     let node = fleet.node(1);
     let statsd = Statsd::start(node.namespace(), fleet.scratch());
     let name = format!("hafleet.{}.frontend.web.responses_2xx", node.id());
     let wait_stable = |description: &str| {
         let mut last = (f64::NAN, Instant::now());
-        wait_for(description, PATIENCE, || {
-            let total = statsd.counted(&name);
+        wait_for(description, FLEET_TIMEOUT, || {
+            let total = statsd.counter_total(&name);
             if total.to_bits() != last.0.to_bits() {
                 last = (total, Instant::now());
             }
@@ -125,16 +125,16 @@ pub fn over_reloads(fleet: &Fleet, reloads: u32, rate: u32) -> Compared {
     fleet.wait_applied(&[1], &revision);
     fleet.wait_served_by(&[1], "before");
     // Metrics that were pushed before the server started listening are lost.
-    wait_for("StatsD receives the counter", PATIENCE, || {
-        fleet.ask(1).map_err(|error| error.to_string())?;
-        let total = statsd.counted(&name);
+    wait_for("StatsD receives the counter", FLEET_TIMEOUT, || {
+        fleet.http_get(1).map_err(|error| error.to_string())?;
+        let total = statsd.counter_total(&name);
         (total > 0.0)
             .then_some(())
             .ok_or("nothing yet".to_owned())
     });
     let before = wait_stable("the counter is stable before the reloads");
-    let plan = Plan {
-        targets: vec![node.traffic()],
+    let plan = LoadPlan {
+        targets: vec![node.traffic_address()],
         rate,
     };
     let load = Load::start(fleet.outside(), plan);
@@ -150,8 +150,8 @@ pub fn over_reloads(fleet: &Fleet, reloads: u32, rate: u32) -> Compared {
         reason = "the value is a count of responses"
     )]
     let reported = reported as u64;
-    Compared {
-        told: reported,
-        answered: stats.sent - stats.failed(),
+    ResponseCounts {
+        reported,
+        received: stats.sent - stats.failed(),
     }
 }

@@ -9,26 +9,26 @@ use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Output, Stdio};
 use std::time::Duration;
 
-use crate::deadline::{pause, wait_for};
-use crate::machine::hafleet;
+use crate::deadline::{poll_delay, wait_for};
+use crate::host::hafleet_binary;
 use crate::namespace::Namespace;
 use crate::process::Process;
-use crate::scratch::{is_left_over, own_name};
+use crate::scratch::{is_leftover, process_prefix};
 
-const BOOT: &str = include_str!("systemd.sh");
+const BOOT_SCRIPT: &str = include_str!("systemd.sh");
 const SYSTEMD: &str = "/lib/systemd/systemd";
 /// The standard targets that packaged units depend on.
 const TARGETS: [&str; 4] = ["basic", "sysinit", "shutdown", "multi-user"];
 /// The time allowed for systemd to boot.
-const PATIENCE: Duration = Duration::from_secs(30);
+const BOOT_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// A running systemd. Dropping it destroys the machine with all its processes.
 #[derive(Debug)]
 pub struct Systemd {
     child: Child,
-    group: PathBuf,
+    cgroup: PathBuf,
     log: PathBuf,
-    first: Process,
+    init: Process,
 }
 
 impl Systemd {
@@ -53,13 +53,13 @@ impl Systemd {
         if !Path::new(SYSTEMD).exists() {
             return Err(format!("{SYSTEMD} is not installed"));
         }
-        let hierarchy = control_groups().ok_or("cgroup v2 is not mounted")?;
-        sweep(&hierarchy);
-        let cgroup = hierarchy.join(format!("{}-{}", own_name(), namespace.name()));
+        let hierarchy = cgroup2_mount().ok_or("cgroup v2 is not mounted")?;
+        remove_leftovers(&hierarchy);
+        let cgroup = hierarchy.join(format!("{}-{}", process_prefix(), namespace.name()));
         fs::create_dir(&cgroup).map_err(|error| format!("{}: {error}", cgroup.display()))?;
         write_targets(&directory.join("files/units"));
         let script = directory.join("boot.sh");
-        fs::write(&script, BOOT).expect("boot script should be writable");
+        fs::write(&script, BOOT_SCRIPT).expect("boot script should be writable");
         let log = directory.join("boot.log");
         let log_file = fs::File::create(&log).expect("log file should be writable");
         let mut command = Command::new("sh");
@@ -70,32 +70,32 @@ impl Systemd {
                  sh \"$@\"",
             )
             .arg(&cgroup)
-            .args([&script, directory, &hafleet()])
+            .args([&script, directory, &hafleet_binary()])
             .stdin(Stdio::null())
             .stdout(log_file.try_clone().expect("log file should be writable"))
             .stderr(log_file);
         let mut child = namespace.spawn(&mut command);
-        let init = wait_for("systemd boots", PATIENCE, || {
+        let init = wait_for("systemd boots", BOOT_TIMEOUT, || {
             if let Ok(Some(status)) = child.try_wait() {
-                return Ok(Err(format!("{status}: {}", read(&log))));
+                return Ok(Err(format!("{status}: {}", read_log(&log))));
             }
-            let init = first_below(child.id()).ok_or_else(|| read(&log))?;
-            let state = in_machine(&init, "systemctl", &["is-system-running"]);
+            let init = find_init(child.id()).ok_or_else(|| read_log(&log))?;
+            let state = run_in_machine(&init, "systemctl", &["is-system-running"]);
             let state = String::from_utf8_lossy(&state.stdout).trim().to_owned();
             match state == "running" {
                 true => Ok(Ok(init)),
-                false => Err(format!("{state}: {}", read(&log))),
+                false => Err(format!("{state}: {}", read_log(&log))),
             }
         });
         match init {
             Ok(init) => Ok(Self {
                 child,
-                group: cgroup,
+                cgroup,
                 log,
-                first: init,
+                init,
             }),
             Err(reason) => {
-                remove_group(&cgroup);
+                remove_cgroup(&cgroup);
                 Err(reason)
             }
         }
@@ -108,12 +108,12 @@ impl Systemd {
 
     /// Runs a program on the machine and waits for it to exit.
     pub fn run(&self, program: &str, arguments: &[&str]) -> Output {
-        in_machine(&self.first, program, arguments)
+        run_in_machine(&self.init, program, arguments)
     }
 
     /// Builds a command that runs `program` on the machine.
     pub fn command(&self, program: &str) -> Command {
-        inside(&self.first, program)
+        nsenter_command(&self.init, program)
     }
 
     /// Runs `systemctl` on the machine and checks its exit status.
@@ -121,12 +121,12 @@ impl Systemd {
     /// # Panics
     /// Panics if the command fails.
     #[track_caller]
-    pub fn order(&self, arguments: &[&str]) {
+    pub fn systemctl_checked(&self, arguments: &[&str]) {
         let output = self.systemctl(arguments);
         assert!(
             output.status.success(),
             "systemctl {arguments:?}: {output:?}; {}",
-            read(&self.log)
+            read_log(&self.log)
         );
     }
 
@@ -137,13 +137,13 @@ impl Systemd {
     }
 
     /// Translates `path` on the machine into a path that is accessible from the host.
-    pub fn file(&self, path: &str) -> PathBuf {
-        PathBuf::from(format!("/proc/{}/root{path}", self.first.pid))
+    pub fn host_path(&self, path: &str) -> PathBuf {
+        PathBuf::from(format!("/proc/{}/root{path}", self.init.pid))
     }
 
     /// Writes a world-readable file on the machine.
     pub fn write(&self, path: &str, text: &str) {
-        let path = self.file(path);
+        let path = self.host_path(path);
         fs::create_dir_all(path.parent().expect("path should have a parent")).expect("directory should be accessible");
         let mut file = fs::File::create(&path).expect("file should be writable");
         file.set_permissions(fs::Permissions::from_mode(0o644))
@@ -155,10 +155,10 @@ impl Systemd {
 impl Drop for Systemd {
     fn drop(&mut self) {
         // Killing PID 1 kills all processes in its namespace.
-        self.first.kill();
+        self.init.kill();
         let _ = self.child.kill();
         let _ = self.child.wait();
-        remove_group(&self.group);
+        remove_cgroup(&self.cgroup);
     }
 }
 
@@ -173,12 +173,12 @@ fn write_targets(units: &Path) {
     fs::write(units.join("machine.target"), machine).expect("unit file should be writable");
 }
 
-fn read(log: &Path) -> String {
+fn read_log(log: &Path) -> String {
     fs::read_to_string(log).unwrap_or_default()
 }
 
 /// Returns the mount point of the cgroup v2 hierarchy.
-fn control_groups() -> Option<PathBuf> {
+fn cgroup2_mount() -> Option<PathBuf> {
     let mounts = fs::read_to_string("/proc/self/mounts").ok()?;
     let mut fields = mounts
         .lines()
@@ -188,27 +188,27 @@ fn control_groups() -> Option<PathBuf> {
 }
 
 /// Returns the child of `parent` once it has executed systemd.
-fn first_below(parent: u32) -> Option<Process> {
+fn find_init(parent: u32) -> Option<Process> {
     let children = fs::read_to_string(format!("/proc/{parent}/task/{parent}/children")).ok()?;
     let pid = children.split_whitespace().next()?.parse().ok()?;
     Process::find(pid).filter(|process| process.program == "systemd")
 }
 
 /// Removes the cgroups that killed tests left in `hierarchy`.
-fn sweep(hierarchy: &Path) {
+fn remove_leftovers(hierarchy: &Path) {
     for entry in fs::read_dir(hierarchy).into_iter().flatten().flatten() {
-        if entry.file_name().to_str().is_some_and(is_left_over) {
-            remove_group(&entry.path());
+        if entry.file_name().to_str().is_some_and(is_leftover) {
+            remove_cgroup(&entry.path());
         }
     }
 }
 
-fn in_machine(init: &Process, program: &str, arguments: &[&str]) -> Output {
-    let output = inside(init, program).args(arguments).output();
+fn run_in_machine(init: &Process, program: &str, arguments: &[&str]) -> Output {
+    let output = nsenter_command(init, program).args(arguments).output();
     output.expect("nsenter should start")
 }
 
-fn inside(init: &Process, program: &str) -> Command {
+fn nsenter_command(init: &Process, program: &str) -> Command {
     let mut command = Command::new("nsenter");
     let pid = init.pid.to_string();
     command.args(["--all", "--target", &pid, program]);
@@ -217,15 +217,15 @@ fn inside(init: &Process, program: &str) -> Command {
 
 /// Removes a cgroup and the children that systemd created. Retries, because a cgroup is busy until its last process has
 /// exited.
-fn remove_group(cgroup: &Path) {
+fn remove_cgroup(cgroup: &Path) {
     for entry in fs::read_dir(cgroup).into_iter().flatten().flatten() {
         if entry.path().is_dir() {
-            remove_group(&entry.path());
+            remove_cgroup(&entry.path());
         }
     }
     for _ in 0..200 {
         match fs::remove_dir(cgroup) {
-            Err(error) if error.kind() == std::io::ErrorKind::ResourceBusy => pause(),
+            Err(error) if error.kind() == std::io::ErrorKind::ResourceBusy => poll_delay(),
             _ => break,
         }
     }

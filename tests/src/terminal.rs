@@ -6,15 +6,15 @@ use std::num::NonZero;
 use std::path::PathBuf;
 use std::process::{Child, Command, ExitStatus, Stdio};
 
-use crate::client::Client;
+use crate::client::CliClient;
 use crate::deadline::wait_for;
-use crate::fleet::PATIENCE;
-use crate::machine::hafleet;
+use crate::fleet::FLEET_TIMEOUT;
+use crate::host::hafleet_binary;
 
 const ROWS: u16 = 20;
 
 /// Ctrl-D, which signals the end of input.
-pub const END: &str = "\u{4}";
+pub const CTRL_D: &str = "\u{4}";
 
 /// A command on a pseudo-terminal provided by `script`. The command is killed on drop.
 #[derive(Debug)]
@@ -34,12 +34,12 @@ impl Drop for Terminal {
 
 impl Terminal {
     /// Starts `hafleet` with `arguments` and the endpoints and identity of `client`, on a terminal `columns` wide.
-    pub fn start(client: &Client<'_>, columns: u16, arguments: &[&str]) -> Self {
-        Self::start_as("xterm-256color", client, columns, arguments)
+    pub fn start(client: &CliClient<'_>, columns: u16, arguments: &[&str]) -> Self {
+        Self::start_with_term("xterm-256color", client, columns, arguments)
     }
 
     /// Like [`Self::start`], but sets `TERM` to `term`.
-    pub fn start_as(term: &str, client: &Client<'_>, columns: u16, arguments: &[&str]) -> Self {
+    pub fn start_with_term(term: &str, client: &CliClient<'_>, columns: u16, arguments: &[&str]) -> Self {
         let output = client.scratch.new_path("screen");
         let mut all_arguments: Vec<String> = arguments.iter().map(ToString::to_string).collect();
         for endpoint in &client.endpoints {
@@ -51,7 +51,7 @@ impl Terminal {
         let quoted: String = all_arguments.iter().map(|argument| format!(" '{argument}'")).collect();
         let command = format!(
             "stty rows {ROWS} cols {columns}; exec {}{quoted}",
-            hafleet().display()
+            hafleet_binary().display()
         );
         let mut script = Command::new("script");
         script
@@ -76,17 +76,17 @@ impl Terminal {
 
     /// Runs a command until it shows `warning` and a confirmation prompt, types `keys`, and returns the exit status.
     #[track_caller]
-    pub fn answered(
-        client: &Client<'_>,
+    pub fn run_with_confirmation(
+        client: &CliClient<'_>,
         arguments: &[&str],
         warning: &str,
         keys: &str,
     ) -> Option<i32> {
         let mut terminal = Self::start(client, 250, arguments);
-        terminal.wait_shown("[y/N]");
-        terminal.wait_shown(warning);
+        terminal.wait_for_text("[y/N]");
+        terminal.wait_for_text(warning);
         terminal.press(keys);
-        terminal.wait_ended().code()
+        terminal.wait_exit().code()
     }
 
     /// Types `keys`.
@@ -103,13 +103,13 @@ impl Terminal {
     }
 
     /// Returns all output so far, including escape sequences.
-    pub fn sent(&self) -> Vec<u8> {
+    pub fn raw_output(&self) -> Vec<u8> {
         fs::read(&self.output).unwrap_or_default()
     }
 
     /// Returns all printed lines, without colour codes.
     pub fn lines(&self) -> Vec<String> {
-        let output = String::from_utf8_lossy(&self.sent()).into_owned();
+        let output = String::from_utf8_lossy(&self.raw_output()).into_owned();
         // `script` adds a header and a footer line.
         let lines = output.lines().filter(|line| !line.starts_with("Script "));
         let plain = lines.map(|line| {
@@ -123,19 +123,19 @@ impl Terminal {
     }
 
     /// Returns the current screen contents, as rendered by a terminal emulator.
-    pub fn shown(&self) -> String {
+    pub fn screen(&self) -> String {
         let [rows, columns] =
             [ROWS, self.columns].map(|size| NonZero::new(size).unwrap_or(NonZero::<u16>::MIN));
         let mut terminal = vt100::Parser::new(rows, columns, 0);
-        terminal.process(&self.sent());
+        terminal.process(&self.raw_output());
         terminal.screen().contents()
     }
 
     /// Waits until `text` is on the screen.
     #[track_caller]
-    pub fn wait_shown(&self, text: &str) {
-        wait_for("the text appears on the screen", PATIENCE, || {
-            let screen = self.shown();
+    pub fn wait_for_text(&self, text: &str) {
+        wait_for("the text appears on the screen", FLEET_TIMEOUT, || {
+            let screen = self.screen();
             match screen.contains(text) {
                 true => Ok(()),
                 false => Err(format!("{text:?} is not on\n{screen}")),
@@ -145,9 +145,9 @@ impl Terminal {
 
     /// Waits for the command to exit.
     #[track_caller]
-    pub fn wait_ended(&mut self) -> ExitStatus {
+    pub fn wait_exit(&mut self) -> ExitStatus {
         let process = &mut self.process;
-        wait_for("the command exits", PATIENCE, || {
+        wait_for("the command exits", FLEET_TIMEOUT, || {
             process.try_wait().ok().flatten().ok_or("still running")
         })
     }

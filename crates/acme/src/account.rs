@@ -9,7 +9,7 @@ use rcgen::{KeyPair, PKCS_ECDSA_P256_SHA256};
 use rustls_pki_types::PrivatePkcs8KeyDer;
 use sha2::{Digest as _, Sha256};
 
-use crate::error::{AcmeError, Kind};
+use crate::error::{AcmeError, AcmeErrorKind};
 
 /// Generates an account key that is not yet registered with any CA.
 ///
@@ -17,27 +17,27 @@ use crate::error::{AcmeError, Kind};
 /// Fails if key generation fails.
 pub fn new_account() -> Result<AcmeAccount, AcmeError> {
     let key = KeyPair::generate_for(&PKCS_ECDSA_P256_SHA256);
-    account_on(&key.map_err(|error| AcmeError::new(Kind::Own, error.to_string()))?)
+    account_from_key(&key.map_err(|error| AcmeError::new(AcmeErrorKind::Local, error.to_string()))?)
 }
 
 /// Creates an account from an existing private key in PKCS #8 PEM format, such as the key of another fleet.
 ///
 /// # Errors
 /// Fails if `pem` is not a P-256 private key.
-pub fn account_of(pem: &Confidential) -> Result<AcmeAccount, AcmeError> {
+pub fn account_from_pem(pem: &Confidential) -> Result<AcmeAccount, AcmeError> {
     let key = KeyPair::from_pem(pem.expose());
     let key = key
         .ok()
         .filter(|key| key.is_compatible(&PKCS_ECDSA_P256_SHA256));
     let message = "the account key must be a P-256 private key in PEM format (PKCS #8)";
-    account_on(&key.ok_or_else(|| AcmeError::new(Kind::Own, message))?)
+    account_from_key(&key.ok_or_else(|| AcmeError::new(AcmeErrorKind::Local, message))?)
 }
 
-fn account_on(key: &KeyPair) -> Result<AcmeAccount, AcmeError> {
+fn account_from_key(key: &KeyPair) -> Result<AcmeAccount, AcmeError> {
     Ok(AcmeAccount {
         key: Confidential::new(STANDARD.encode(key.serialized_der())),
-        thumbprint: URL_SAFE_NO_PAD.encode(Sha256::digest(jwk(key)?)),
-        issuers: BTreeMap::new(),
+        thumbprint: URL_SAFE_NO_PAD.encode(Sha256::digest(canonical_jwk(key)?)),
+        registrations: BTreeMap::new(),
         issued: BTreeMap::new(),
         to_revoke: BTreeMap::new(),
     })
@@ -45,11 +45,11 @@ fn account_on(key: &KeyPair) -> Result<AcmeAccount, AcmeError> {
 
 /// Serializes the public key as the canonical JWK whose digest is the thumbprint. RFC 7638, section 3, requires exactly
 /// these members, in this order and without whitespace.
-fn jwk(key: &KeyPair) -> Result<String, AcmeError> {
+fn canonical_jwk(key: &KeyPair) -> Result<String, AcmeError> {
     // An uncompressed X9.62 point is the byte 0x04, followed by 32 bytes each for x and y.
     let Some(([4], point)) = key.public_key_raw().split_at_checked(1) else {
         return Err(AcmeError::new(
-            Kind::Own,
+            AcmeErrorKind::Local,
             "the account key is not an uncompressed P-256 point",
         ));
     };
@@ -61,15 +61,15 @@ fn jwk(key: &KeyPair) -> Result<String, AcmeError> {
 }
 
 /// Returns the public JWK (RFC 7517) of `key`, which is encoded like `AcmeAccount::key`.
-pub(crate) fn jwk_of(key: &Confidential) -> Result<serde_json::Value, AcmeError> {
-    let local_error = |error: String| AcmeError::new(Kind::Own, error);
-    let key = KeyPair::try_from(&key_of(key)?).map_err(|error| local_error(error.to_string()))?;
-    serde_json::from_str(&jwk(&key)?).map_err(|error| local_error(error.to_string()))
+pub(crate) fn public_jwk(key: &Confidential) -> Result<serde_json::Value, AcmeError> {
+    let local_error = |error: String| AcmeError::new(AcmeErrorKind::Local, error);
+    let key = KeyPair::try_from(&decode_key(key)?).map_err(|error| local_error(error.to_string()))?;
+    serde_json::from_str(&canonical_jwk(&key)?).map_err(|error| local_error(error.to_string()))
 }
 
 /// Decodes `key`, which is encoded like `AcmeAccount::key`, to PKCS #8 DER.
-pub(crate) fn key_of(key: &Confidential) -> Result<PrivatePkcs8KeyDer<'static>, AcmeError> {
+pub(crate) fn decode_key(key: &Confidential) -> Result<PrivatePkcs8KeyDer<'static>, AcmeError> {
     let der = STANDARD.decode(key.expose());
-    let der = der.map_err(|_| AcmeError::new(Kind::Own, "cannot decode the account key"))?;
+    let der = der.map_err(|_| AcmeError::new(AcmeErrorKind::Local, "cannot decode the account key"))?;
     Ok(der.into())
 }

@@ -8,11 +8,11 @@ use hickory_resolver::TokioResolver;
 use hickory_resolver::proto::rr::{RData, RecordType};
 
 /// The timeout for checking all names. Giving up is safe, because the CA checks the records itself.
-const DEADLINE: Duration = Duration::from_secs(5);
+const CHECK_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// The properties of an order that a CAA record can restrict.
 #[derive(Debug, Clone, Copy)]
-pub(crate) struct Asker<'a> {
+pub(crate) struct CaaContext<'a> {
     /// The domain names that identify the CA in CAA records.
     pub(crate) identities: &'a [String],
     /// The URL of the fleet's account at the CA.
@@ -26,7 +26,7 @@ type Property = (String, String);
 
 /// Checks that CAA records permit issuance for all `names`, or describes the records that forbid it. Lookup failures
 /// and timeouts count as permission.
-pub(crate) async fn look(names: &[String], context: &Asker<'_>) -> Result<(), String> {
+pub(crate) async fn check(names: &[String], context: &CaaContext<'_>) -> Result<(), String> {
     if context.identities.is_empty() {
         return Ok(());
     }
@@ -39,19 +39,19 @@ pub(crate) async fn look(names: &[String], context: &Asker<'_>) -> Result<(), St
         let mut cache = BTreeMap::new();
         for name in names.iter().filter(|name| name.parse::<IpAddr>().is_err()) {
             let wildcard_base = name.strip_prefix("*.");
-            let records = relevant(&resolver, wildcard_base.unwrap_or(name), &mut cache).await;
+            let records = relevant_records(&resolver, wildcard_base.unwrap_or(name), &mut cache).await;
             if let Some((owner, properties)) = records {
-                judge(&owner, &properties, wildcard_base.is_some(), context)?;
+                evaluate(&owner, &properties, wildcard_base.is_some(), context)?;
             }
         }
         Ok(())
     };
-    let result = tokio::time::timeout(DEADLINE, result).await;
+    let result = tokio::time::timeout(CHECK_TIMEOUT, result).await;
     result.unwrap_or(Ok(()))
 }
 
 /// Returns the relevant CAA record set and its owner: `name` itself, or its closest ancestor that has records.
-async fn relevant(
+async fn relevant_records(
     resolver: &TokioResolver,
     name: &str,
     cache: &mut BTreeMap<String, Vec<Property>>,
@@ -59,7 +59,7 @@ async fn relevant(
     let mut domain = name;
     loop {
         if !cache.contains_key(domain) {
-            cache.insert(domain.to_owned(), ask(resolver, domain).await?);
+            cache.insert(domain.to_owned(), lookup(resolver, domain).await?);
         }
         let properties = &cache[domain];
         if !properties.is_empty() {
@@ -70,7 +70,7 @@ async fn relevant(
 }
 
 /// Looks up the CAA records of exactly `name`. Returns `None` if the lookup fails.
-async fn ask(resolver: &TokioResolver, name: &str) -> Option<Vec<Property>> {
+async fn lookup(resolver: &TokioResolver, name: &str) -> Option<Vec<Property>> {
     let response = match resolver.lookup(format!("{name}."), RecordType::CAA).await {
         Ok(response) => response,
         Err(error) => return error.is_no_records_found().then(Vec::new),
@@ -89,11 +89,11 @@ async fn ask(resolver: &TokioResolver, name: &str) -> Option<Vec<Property>> {
 }
 
 /// Checks that the records of `owner` permit issuance. For a wildcard, `issuewild` records take precedence.
-fn judge(
+fn evaluate(
     owner: &str,
     properties: &[Property],
     is_wildcard: bool,
-    context: &Asker<'_>,
+    context: &CaaContext<'_>,
 ) -> Result<(), String> {
     let tagged = |tag: &str| {
         let tagged = properties.iter().filter(|(property_tag, _)| property_tag == tag);
@@ -104,7 +104,7 @@ fn judge(
         true => ("issuewild", wildcard_values),
         false => ("issue", tagged("issue")),
     };
-    if values.is_empty() || values.iter().any(|value| lets(value, context)) {
+    if values.is_empty() || values.iter().any(|value| permits(value, context)) {
         return Ok(());
     }
     let identity = context.identities.first().map_or("", String::as_str);
@@ -116,7 +116,7 @@ fn judge(
 }
 
 /// Returns whether the property `value` names the CA, and the order satisfies its parameters (RFC 8657).
-fn lets(value: &str, context: &Asker<'_>) -> bool {
+fn permits(value: &str, context: &CaaContext<'_>) -> bool {
     let mut parts = value.split(';').map(str::trim);
     let issuer = parts.next().unwrap_or_default();
     let mut identities = context.identities.iter();
@@ -135,8 +135,8 @@ mod tests {
     use super::*;
 
     /// Returns whether `properties` permit Let's Encrypt to issue.
-    fn may(properties: &[(&str, &str)], is_wildcard: bool) -> bool {
-        let context = Asker {
+    fn is_permitted(properties: &[(&str, &str)], is_wildcard: bool) -> bool {
+        let context = CaaContext {
             identities: &["letsencrypt.org".to_owned()],
             account: "https://issuer.example/account/1",
             method: "http-01",
@@ -145,24 +145,24 @@ mod tests {
         let properties: Vec<_> = properties
             .map(|(tag, value)| ((*tag).to_owned(), (*value).to_owned()))
             .collect();
-        judge("example.com", &properties, is_wildcard, &context).is_ok()
+        evaluate("example.com", &properties, is_wildcard, &context).is_ok()
     }
 
     #[test]
     fn issue_records_restrict_ca_account_and_method() {
-        assert!(may(&[("iodef", "mailto:a@example.com")], false));
-        assert!(!may(&[("issue", ";")], false));
-        assert!(!may(&[("issue", "ca.example")], false));
-        assert!(may(
+        assert!(is_permitted(&[("iodef", "mailto:a@example.com")], false));
+        assert!(!is_permitted(&[("issue", ";")], false));
+        assert!(!is_permitted(&[("issue", "ca.example")], false));
+        assert!(is_permitted(
             &[("issue", "ca.example"), ("issue", "LetsEncrypt.org")],
             false
         ));
         let own_account = "letsencrypt.org; accounturi=https://issuer.example/account/1";
-        assert!(may(&[("issue", own_account)], false));
-        assert!(!may(&[("issue", &format!("{own_account}2"))], false));
+        assert!(is_permitted(&[("issue", own_account)], false));
+        assert!(!is_permitted(&[("issue", &format!("{own_account}2"))], false));
         let methods = "letsencrypt.org;validationmethods=dns-01,http-01";
-        assert!(may(&[("issue", methods)], false));
-        assert!(!may(
+        assert!(is_permitted(&[("issue", methods)], false));
+        assert!(!is_permitted(
             &[("issue", "letsencrypt.org;validationmethods=dns-01")],
             false
         ));
@@ -171,7 +171,7 @@ mod tests {
     #[test]
     fn issuewild_overrides_issue_for_wildcards() {
         let records = [("issue", "letsencrypt.org"), ("issuewild", ";")];
-        assert!(may(&records, false) && !may(&records, true));
-        assert!(!may(&[("issue", ";")], true));
+        assert!(is_permitted(&records, false) && !is_permitted(&records, true));
+        assert!(!is_permitted(&[("issue", ";")], true));
     }
 }

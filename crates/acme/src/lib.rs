@@ -9,17 +9,17 @@
 //! `hafleet_model::secrets` values.
 
 mod account;
-mod binding;
+mod account_requests;
 mod caa;
-pub mod due;
+pub mod renewal_schedule;
 mod error;
-mod issuer;
+mod ca_client;
 mod order;
-pub mod sight;
-mod signed;
-mod web;
+pub mod preflight;
+mod jws;
+mod transport;
 
-pub use account::{account_of, new_account};
-pub use error::{AcmeError, Kind};
-pub use issuer::{Issuer, Window};
-pub use order::{Proof, Steps, Wanted};
+pub use account::{account_from_pem, new_account};
+pub use error::{AcmeError, AcmeErrorKind};
+pub use ca_client::{CaClient, RenewalWindow};
+pub use order::{ChallengeRecord, OrderHooks, OrderRequest};

@@ -3,7 +3,7 @@
 use std::net::IpAddr;
 use std::time::Duration;
 
-use hafleet_kit::occupy;
+use hafleet_kit::block_in_place;
 use hafleet_model::secrets::Confidential;
 use hafleet_model::spec::{CertificateKey, Challenge};
 use instant_acme::{
@@ -13,18 +13,18 @@ use rcgen::{
     CertificateParams, DistinguishedName, KeyPair, PKCS_ECDSA_P256_SHA256, PKCS_RSA_SHA256,
 };
 
-use crate::error::{AcmeError, Kind, words_of};
-use crate::issuer::{Issuer, mark_of};
+use crate::error::{AcmeError, AcmeErrorKind, problem_message};
+use crate::ca_client::{CaClient, certificate_id};
 
 /// The polling schedule and timeout for validation, and separately for issuance.
-const PATIENCE: RetryPolicy = RetryPolicy::new()
+const POLL_POLICY: RetryPolicy = RetryPolicy::new()
     .initial_delay(Duration::from_millis(300))
     .backoff(1.5)
     .timeout(Duration::from_secs(180));
 
 /// The parameters of a certificate order.
 #[derive(Debug, Clone)]
-pub struct Wanted {
+pub struct OrderRequest {
     /// Domain names and IP addresses.
     pub names: Vec<String>,
     pub challenge: Challenge,
@@ -38,7 +38,7 @@ pub struct Wanted {
 
 /// The TXT record that satisfies a DNS-01 challenge.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Proof {
+pub struct ChallengeRecord {
     /// The domain being validated, without `*.`.
     pub name: String,
     /// The value to publish at `_acme-challenge.<name>`.
@@ -46,55 +46,55 @@ pub struct Proof {
 }
 
 /// Callbacks through which the caller takes part in an order.
-pub trait Steps: Sync {
+pub trait OrderHooks: Sync {
     /// Publishes the DNS-01 `records`, and completes when they are visible in DNS. For HTTP-01 the list is empty,
     /// because HAProxy already serves the responses.
     ///
     /// # Errors
     /// An error aborts the order.
-    fn prove(&self, records: &[Proof]) -> impl Future<Output = Result<(), AcmeError>> + Send;
+    fn publish_challenges(&self, records: &[ChallengeRecord]) -> impl Future<Output = Result<(), AcmeError>> + Send;
 
     /// Checks, just before finalization, that the certificate could be stored.
     ///
     /// # Errors
     /// An error aborts the order.
-    fn may_finish(&self) -> impl Future<Output = Result<(), AcmeError>> + Send;
+    fn before_finalize(&self) -> impl Future<Output = Result<(), AcmeError>> + Send;
 }
 
-impl Issuer {
+impl CaClient {
     /// Orders a certificate for a newly generated key. Returns the certificate, its chain and the key as PEM.
     ///
     /// # Errors
     /// Fails if validation fails, a hook fails, or the CA is unreachable or rejects the order.
     pub async fn obtain(
         &self,
-        params: &Wanted,
-        hooks: &impl Steps,
+        params: &OrderRequest,
+        hooks: &impl OrderHooks,
     ) -> Result<Confidential, AcmeError> {
-        let mut order = self.order(params).await?;
+        let mut order = self.create_order(params).await?;
         if order.state().status == OrderStatus::Pending {
-            let records = self.proofs(&mut order, params.challenge).await?;
-            hooks.prove(&records).await?;
-            self.begin(&mut order, params.challenge).await?;
-            let state = order.poll_ready(&PATIENCE).await;
+            let records = self.challenge_records(&mut order, params.challenge).await?;
+            hooks.publish_challenges(&records).await?;
+            self.start_validation(&mut order, params.challenge).await?;
+            let state = order.poll_ready(&POLL_POLICY).await;
             if !matches!(state, Ok(OrderStatus::Ready)) {
-                let validation_error = self.refusal(&mut order).await;
+                let validation_error = self.validation_error(&mut order).await;
                 return Err(validation_error.unwrap_or_else(|| match state {
-                    Err(error) => self.web.explained(error),
-                    Ok(_) => AcmeError::new(Kind::Refused, "the CA marked the order as invalid"),
+                    Err(error) => self.transport.convert_error(error),
+                    Ok(_) => AcmeError::new(AcmeErrorKind::Rejected, "the CA marked the order as invalid"),
                 }));
             }
         }
-        hooks.may_finish().await?;
-        let (key, csr) = occupy(|| request(params))?;
-        let convert_error = |error| self.web.explained(error);
+        hooks.before_finalize().await?;
+        let (key, csr) = block_in_place(|| generate_key_and_csr(params))?;
+        let convert_error = |error| self.transport.convert_error(error);
         order.finalize_csr(&csr).await.map_err(convert_error)?;
         let chain = match order.state().status {
             OrderStatus::Valid => order.certificate().await.map_err(convert_error)?,
-            _ => Some(order.poll_certificate(&PATIENCE).await.map_err(convert_error)?),
+            _ => Some(order.poll_certificate(&POLL_POLICY).await.map_err(convert_error)?),
         };
         let chain = chain.ok_or_else(|| {
-            AcmeError::new(Kind::Unreachable, "the CA returned no certificate")
+            AcmeError::new(AcmeErrorKind::Unreachable, "the CA returned no certificate")
         })?;
         Ok(Confidential::new(format!(
             "{}\n{}",
@@ -104,7 +104,7 @@ impl Issuer {
     }
 
     /// Creates the order. If the CA rejects it as a renewal, retries without `replaces`.
-    async fn order(&self, params: &Wanted) -> Result<Order, AcmeError> {
+    async fn create_order(&self, params: &OrderRequest) -> Result<Order, AcmeError> {
         let identifiers = params
             .names
             .iter()
@@ -121,12 +121,12 @@ impl Issuer {
             }
         };
         let replaced = params.replaces.as_ref();
-        if let Some(certificate_id) = replaced.and_then(|pem| mark_of(pem.expose()).ok()) {
+        if let Some(certificate_id) = replaced.and_then(|pem| certificate_id(pem.expose()).ok()) {
             match self.account.new_order(&build_order().replaces(certificate_id)).await {
                 Ok(order) => return Ok(order),
                 Err(error) => {
-                    let error = self.web.explained(error);
-                    if error.kind == Kind::Unreachable {
+                    let error = self.transport.convert_error(error);
+                    if error.kind == AcmeErrorKind::Unreachable {
                         return Err(error);
                     }
                     tracing::debug!(%error, "the CA rejected the order as a renewal");
@@ -134,19 +134,19 @@ impl Issuer {
             }
         }
         let order = self.account.new_order(&build_order()).await;
-        order.map_err(|error| self.web.explained(error))
+        order.map_err(|error| self.transport.convert_error(error))
     }
 
     /// Returns the DNS-01 records for the names that are not yet validated.
-    async fn proofs(
+    async fn challenge_records(
         &self,
         order: &mut Order,
         challenge: Challenge,
-    ) -> Result<Vec<Proof>, AcmeError> {
+    ) -> Result<Vec<ChallengeRecord>, AcmeError> {
         let mut records = Vec::new();
         let mut authorizations = order.authorizations();
         while let Some(authorization) = authorizations.next().await {
-            let mut authorization = authorization.map_err(|error| self.web.explained(error))?;
+            let mut authorization = authorization.map_err(|error| self.transport.convert_error(error))?;
             if challenge == Challenge::Http || authorization.status == AuthorizationStatus::Valid {
                 continue;
             }
@@ -155,7 +155,7 @@ impl Issuer {
                 let Identifier::Dns(name) = name else {
                     continue;
                 };
-                records.push(Proof {
+                records.push(ChallengeRecord {
                     name: name.clone(),
                     value: handle.key_authorization().dns_value(),
                 });
@@ -165,12 +165,12 @@ impl Issuer {
     }
 
     /// Asks the CA to validate all pending challenges.
-    async fn begin(&self, order: &mut Order, challenge: Challenge) -> Result<(), AcmeError> {
+    async fn start_validation(&self, order: &mut Order, challenge: Challenge) -> Result<(), AcmeError> {
         let kind = match challenge {
             Challenge::Http => ChallengeType::Http01,
             Challenge::Dns => ChallengeType::Dns01,
         };
-        let convert_error = |error| self.web.explained(error);
+        let convert_error = |error| self.transport.convert_error(error);
         let mut authorizations = order.authorizations();
         while let Some(authorization) = authorizations.next().await {
             let mut authorization = authorization.map_err(convert_error)?;
@@ -181,7 +181,7 @@ impl Issuer {
             let handle = authorization.challenge(kind.clone());
             let mut handle = handle.ok_or_else(|| {
                 let message = format!("the CA does not offer {kind:?} for {name}");
-                AcmeError::new(Kind::Refused, message)
+                AcmeError::new(AcmeErrorKind::Rejected, message)
             })?;
             handle.set_ready().await.map_err(convert_error)?;
         }
@@ -189,7 +189,7 @@ impl Issuer {
     }
 
     /// Combines the CA's errors for all failed challenges, if there are any.
-    async fn refusal(&self, order: &mut Order) -> Option<AcmeError> {
+    async fn validation_error(&self, order: &mut Order) -> Option<AcmeError> {
         let (mut messages, mut kinds) = (Vec::new(), Vec::new());
         let mut authorizations = order.authorizations();
         while let Some(Ok(mut authorization)) = authorizations.next().await {
@@ -199,24 +199,24 @@ impl Issuer {
             let name = authorization.identifier().to_string();
             let problems = authorization.challenges.iter();
             for problem in problems.filter_map(|challenge| challenge.error.as_ref()) {
-                messages.push(format!("{name}: {}", words_of(problem)));
-                kinds.push(AcmeError::said(problem).kind);
+                messages.push(format!("{name}: {}", problem_message(problem)));
+                kinds.push(AcmeError::from_problem(problem).kind);
             }
         }
         // If all errors are specific to this CA, the caller can fall back to the next CA.
-        let is_rejected = kinds.iter().all(|kind| *kind == Kind::Refused);
+        let is_rejected = kinds.iter().all(|kind| *kind == AcmeErrorKind::Rejected);
         let kind = if is_rejected {
-            Kind::Refused
+            AcmeErrorKind::Rejected
         } else {
-            Kind::Unproven
+            AcmeErrorKind::ChallengeFailed
         };
         (!messages.is_empty()).then(|| AcmeError::new(kind, messages.join("; ")))
     }
 }
 
 /// Generates a key and its certificate signing request (DER).
-fn request(params: &Wanted) -> Result<(Confidential, Vec<u8>), AcmeError> {
-    let local_error = |error: rcgen::Error| AcmeError::new(Kind::Own, error.to_string());
+fn generate_key_and_csr(params: &OrderRequest) -> Result<(Confidential, Vec<u8>), AcmeError> {
+    let local_error = |error: rcgen::Error| AcmeError::new(AcmeErrorKind::Local, error.to_string());
     let key = match params.key {
         CertificateKey::Ecdsa => KeyPair::generate_for(&PKCS_ECDSA_P256_SHA256),
         CertificateKey::Rsa => KeyPair::generate_for(&PKCS_RSA_SHA256),

@@ -18,41 +18,41 @@ use std::time::Instant;
 use hafleet_api::audit::Recorder;
 use hafleet_api::v1;
 use hafleet_api::v1::audit_record::Outcome;
-use hafleet_identity::Source;
-use hafleet_identity::tally::Tally;
-use hafleet_kit::{Rates, file};
+use hafleet_identity::SourceKey;
+use hafleet_identity::event_counter::EventCounter;
+use hafleet_kit::{KeyedRateLimiter, file};
 use hafleet_model::NodeId;
 use parking_lot::Mutex;
 
 use crate::config::AuditConfig;
 
 /// The number of records of authenticated callers that are kept in memory.
-const MAX_REMEMBERED: usize = 1_000;
+const MAX_RECORDS: usize = 1_000;
 /// The number of records of unauthenticated callers. They have a separate buffer, so they cannot evict other records.
-const MAX_STRANGERS: usize = 200;
+const MAX_UNAUTHENTICATED_RECORDS: usize = 200;
 /// The rate limits for recording unauthenticated callers: per address, and in total.
-const STRANGERS_PER_MINUTE: [NonZeroU32; 2] = [
+const UNAUTHENTICATED_PER_MINUTE: [NonZeroU32; 2] = [
     const { NonZeroU32::new(10).unwrap() },
     const { NonZeroU32::new(30).unwrap() },
 ];
 /// The tracing target of audit records, for use in log filters.
 const TARGET: &str = "hafleet::audit";
-const MODE: u32 = 0o640;
+const FILE_MODE: u32 = 0o640;
 
 /// The most recent records, with sequence numbers that order them across both buffers.
 #[derive(Default)]
-struct Remembered {
+struct RecentRecords {
     count: u64,
-    known: VecDeque<(u64, v1::AuditRecord)>,
-    strangers: VecDeque<(u64, v1::AuditRecord)>,
+    authenticated: VecDeque<(u64, v1::AuditRecord)>,
+    unauthenticated: VecDeque<(u64, v1::AuditRecord)>,
 }
 
-impl Remembered {
-    fn keep(&mut self, record: v1::AuditRecord, is_unauthenticated: bool) {
+impl RecentRecords {
+    fn push(&mut self, record: v1::AuditRecord, is_unauthenticated: bool) {
         self.count += 1;
         let (records, max) = match is_unauthenticated {
-            true => (&mut self.strangers, MAX_STRANGERS),
-            false => (&mut self.known, MAX_REMEMBERED),
+            true => (&mut self.unauthenticated, MAX_UNAUTHENTICATED_RECORDS),
+            false => (&mut self.authenticated, MAX_RECORDS),
         };
         if records.len() >= max {
             records.pop_front();
@@ -62,29 +62,29 @@ impl Remembered {
 }
 
 /// The rate limiter for records of unauthenticated callers.
-struct Strangers {
-    each: Rates<Source>,
-    all: Rates<()>,
-    unnoted: Mutex<Tally>,
+struct UnauthenticatedLimiter {
+    per_address: KeyedRateLimiter<SourceKey>,
+    total: KeyedRateLimiter<()>,
+    suppressed: Mutex<EventCounter>,
 }
 
-impl Strangers {
+impl UnauthenticatedLimiter {
     fn new() -> Self {
-        let [per_address, total] = STRANGERS_PER_MINUTE;
+        let [per_address, total] = UNAUTHENTICATED_PER_MINUTE;
         Self {
-            each: Rates::per_minute(per_address),
-            all: Rates::per_minute(total),
-            unnoted: Mutex::default(),
+            per_address: KeyedRateLimiter::per_minute(per_address),
+            total: KeyedRateLimiter::per_minute(total),
+            suppressed: Mutex::default(),
         }
     }
 
     /// Returns whether to record another request from `remote`. Periodically logs the number of suppressed records.
-    fn is_worth_noting(&self, remote: IpAddr) -> bool {
+    fn should_record(&self, remote: IpAddr) -> bool {
         let now = Instant::now();
-        if self.each.allow(remote.into(), now) && self.all.allow((), now) {
+        if self.per_address.allow(remote.into(), now) && self.total.allow((), now) {
             return true;
         }
-        if let Some((count, since_last)) = self.unnoted.lock().one_more(now) {
+        if let Some((count, since_last)) = self.suppressed.lock().record(now) {
             tracing::warn!(%remote, count, since_last, "rejecting unauthenticated callers; some are omitted from the audit log");
         }
         false
@@ -95,8 +95,8 @@ impl Strangers {
 #[derive(Clone)]
 pub(crate) struct AuditLog {
     node: NodeId,
-    remembered: Arc<Mutex<Remembered>>,
-    strangers: Arc<Strangers>,
+    recent: Arc<Mutex<RecentRecords>>,
+    limiter: Arc<UnauthenticatedLimiter>,
     denied: Arc<AtomicU64>,
     file: Option<Arc<Mutex<AuditFile>>>,
 }
@@ -111,8 +111,8 @@ impl AuditLog {
         let file = file.map(|path| AuditFile::open(path, config)).transpose()?;
         Ok(Self {
             node,
-            remembered: Arc::default(),
-            strangers: Arc::new(Strangers::new()),
+            recent: Arc::default(),
+            limiter: Arc::new(UnauthenticatedLimiter::new()),
             denied: Arc::default(),
             file: file.map(|file| Arc::new(Mutex::new(file))),
         })
@@ -125,24 +125,24 @@ impl AuditLog {
 
     /// Returns up to `limit` records, newest first.
     pub(crate) fn newest(&self, limit: usize) -> Vec<v1::AuditRecord> {
-        let recent = self.remembered.lock();
-        let mut newest: Vec<_> = recent.known.iter().collect();
-        newest.extend(&recent.strangers);
+        let recent = self.recent.lock();
+        let mut newest: Vec<_> = recent.authenticated.iter().collect();
+        newest.extend(&recent.unauthenticated);
         newest.sort_unstable_by_key(|(number, _)| Reverse(*number));
         let newest = newest.into_iter().take(limit);
         newest.map(|(_, record)| record.clone()).collect()
     }
 
-    fn note(&self, record: v1::AuditRecord, is_unauthenticated: bool) {
+    fn append(&self, record: v1::AuditRecord, is_unauthenticated: bool) {
         let record = v1::AuditRecord {
             node_id: self.node.to_string(),
             ..record
         };
-        tell(&record);
+        log_record(&record);
         if let Some(file) = &self.file {
             file.lock().write(&record);
         }
-        self.remembered.lock().keep(record, is_unauthenticated);
+        self.recent.lock().push(record, is_unauthenticated);
     }
 }
 
@@ -151,18 +151,18 @@ impl Recorder for AuditLog {
         if record.outcome() == Outcome::Denied {
             self.denied.fetch_add(1, Ordering::Relaxed);
         }
-        self.note(record, false);
+        self.append(record, false);
     }
 
-    fn record_stranger(&self, remote: IpAddr, record: v1::AuditRecord) {
+    fn record_unauthenticated(&self, remote: IpAddr, record: v1::AuditRecord) {
         self.denied.fetch_add(1, Ordering::Relaxed);
-        if self.strangers.is_worth_noting(remote) {
-            self.note(record, true);
+        if self.limiter.should_record(remote) {
+            self.append(record, true);
         }
     }
 }
 
-fn tell(record: &v1::AuditRecord) {
+fn log_record(record: &v1::AuditRecord) {
     let v1::AuditRecord {
         caller,
         address,
@@ -195,8 +195,8 @@ struct AuditFile {
     path: PathBuf,
     max_bytes: u64,
     keep: u32,
-    open: File,
-    in_trouble: bool,
+    file: File,
+    is_failing: bool,
 }
 
 impl AuditFile {
@@ -205,8 +205,8 @@ impl AuditFile {
             path: path.to_owned(),
             max_bytes: config.max_bytes(),
             keep: config.keep(),
-            open: file::append(path, MODE)?,
-            in_trouble: false,
+            file: file::append(path, FILE_MODE)?,
+            is_failing: false,
         })
     }
 
@@ -215,44 +215,44 @@ impl AuditFile {
             .map_err(io::Error::other)
             .and_then(|line| self.append(&format!("{line}\n")));
         match written {
-            Ok(()) => self.in_trouble = false,
-            Err(error) if !self.in_trouble => {
+            Ok(()) => self.is_failing = false,
+            Err(error) if !self.is_failing => {
                 let file = self.path.display();
                 tracing::error!(%error, "{file}: failed to write the audit log; records appear only in this log");
-                self.in_trouble = true;
+                self.is_failing = true;
             }
             Err(_) => {}
         }
     }
 
     fn append(&mut self, line: &str) -> io::Result<()> {
-        let opened = self.open.metadata()?;
+        let opened = self.file.metadata()?;
         let is_same_file = std::fs::metadata(&self.path)
             .is_ok_and(|on_disk| (on_disk.dev(), on_disk.ino()) == (opened.dev(), opened.ino()));
         if !is_same_file {
-            self.open = file::append(&self.path, MODE)?;
+            self.file = file::append(&self.path, FILE_MODE)?;
         } else if opened.len() > 0 && opened.len() + line.len() as u64 > self.max_bytes {
-            self.put_aside()?;
+            self.rotate()?;
         }
         // A single write keeps the line intact.
-        self.open.write_all(line.as_bytes())
+        self.file.write_all(line.as_bytes())
     }
 
-    fn put_aside(&mut self) -> io::Result<()> {
+    fn rotate(&mut self) -> io::Result<()> {
         for number in (1..self.keep).rev() {
             // Some of the rotated files may not exist yet.
-            let _ = file::rename(&self.aside(number), &self.aside(number + 1));
+            let _ = file::rename(&self.rotated_path(number), &self.rotated_path(number + 1));
         }
         if self.keep == 0 {
             file::remove(&self.path)?;
         } else {
-            file::rename(&self.path, &self.aside(1))?;
+            file::rename(&self.path, &self.rotated_path(1))?;
         }
-        self.open = file::append(&self.path, MODE)?;
+        self.file = file::append(&self.path, FILE_MODE)?;
         Ok(())
     }
 
-    fn aside(&self, number: u32) -> PathBuf {
+    fn rotated_path(&self, number: u32) -> PathBuf {
         let mut name = self.path.clone().into_os_string();
         name.push(format!(".{number}"));
         name.into()

@@ -31,13 +31,13 @@ fn subjects(path: &Path) -> Vec<String> {
 #[test]
 fn keeps_bounded_records_newest_first() {
     let log = AuditLog::open(NodeId::new("lb1").unwrap(), &AuditConfig::default()).unwrap();
-    for number in 0..MAX_REMEMBERED + 5 {
+    for number in 0..MAX_RECORDS + 5 {
         log.record(record(&number.to_string()));
     }
     let newest = log.newest(2);
-    assert_eq!(newest[0].subject, (MAX_REMEMBERED + 4).to_string());
-    assert_eq!(newest[1].subject, (MAX_REMEMBERED + 3).to_string());
-    assert_eq!(log.newest(usize::MAX).len(), MAX_REMEMBERED);
+    assert_eq!(newest[0].subject, (MAX_RECORDS + 4).to_string());
+    assert_eq!(newest[1].subject, (MAX_RECORDS + 3).to_string());
+    assert_eq!(log.newest(usize::MAX).len(), MAX_RECORDS);
 }
 
 #[test]
@@ -45,11 +45,11 @@ fn unauthenticated_callers_do_not_evict_other_records() {
     let directory = tempfile::tempdir().unwrap();
     let file = directory.path().join("audit.jsonl");
     let log = log(&file, 1 << 20, 0);
-    (0..MAX_REMEMBERED).for_each(|number| log.record(record(&number.to_string())));
-    let record_unauthenticated = |last: u8| log.record_stranger([127, 0, 0, last].into(), record("stranger"));
+    (0..MAX_RECORDS).for_each(|number| log.record(record(&number.to_string())));
+    let record_unauthenticated = |last: u8| log.record_unauthenticated([127, 0, 0, last].into(), record("stranger"));
     (0..1_100).for_each(|_| record_unauthenticated(1));
     let newest = log.newest(usize::MAX);
-    assert_eq!(newest.len(), MAX_REMEMBERED + 10, "ten records per address");
+    assert_eq!(newest.len(), MAX_RECORDS + 10, "ten records per address");
     assert_eq!(
         (newest[0].subject.as_str(), newest[10].subject.as_str()),
         ("stranger", "999")
@@ -57,9 +57,9 @@ fn unauthenticated_callers_do_not_evict_other_records() {
     // Requests from many addresses do not evict them either.
     (0..10).for_each(|_| (2..=250).for_each(record_unauthenticated));
     let newest = log.newest(usize::MAX);
-    assert_eq!(newest.len(), MAX_REMEMBERED + 30);
+    assert_eq!(newest.len(), MAX_RECORDS + 30);
     assert_eq!(newest.last().unwrap().subject, "0");
-    assert_eq!(subjects(&file).len(), MAX_REMEMBERED + 30);
+    assert_eq!(subjects(&file).len(), MAX_RECORDS + 30);
     assert_eq!(log.denied(), 1_100 + 2_490);
 }
 

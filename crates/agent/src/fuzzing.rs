@@ -12,16 +12,16 @@
 use std::path::Path;
 
 use hafleet_api::v1;
-use hafleet_controllers::discovery::container_messages::{answer_of, said_of};
+use hafleet_controllers::discovery::container_messages::{decode_report, encode_report};
 use hafleet_dataplane::{LocalConfig, LocalConfigStore, ReloadLog};
 use hafleet_model::Revision;
 use jiff::Timestamp;
 
 use crate::config::Config;
-use crate::trust::tokens::Tokens;
+use crate::trust::tokens::TokenStore;
 
 /// Checks that `agent.toml` either loads or fails with an error that names its source.
-pub fn agent_file(path: &Path) {
+pub fn agent_config(path: &Path) {
     match Config::load(path) {
         Ok(config) => {
             assert!(config.address().port() > 0);
@@ -44,21 +44,21 @@ pub fn agent_file(path: &Path) {
 }
 
 /// Checks that a local configuration survives a serialization round trip.
-pub fn own_configuration(path: &Path) {
+pub fn local_config(path: &Path) {
     let Ok(store) = LocalConfigStore::open(path.to_owned()) else {
         return;
     };
-    let config = store.newest().expect("the store was loaded");
+    let config = store.current().expect("the store was loaded");
     let document = config.document().expect("the document is well-formed");
-    assert_eq!(document.revision(), Revision::OWN);
-    let _ = (config.words(), config.report(None));
+    assert_eq!(document.revision(), Revision::LOCAL);
+    let _ = (config.describe(), config.report(None));
     let json = serde_json::to_vec(&*config).expect("JSON");
     let reparsed: LocalConfig = serde_json::from_slice(&json).expect("the JSON parses");
     assert_eq!(reparsed, *config);
 }
 
 /// Checks that the reload log persists a new entry and keeps at most 100 entries.
-pub fn log_of_reloads(path: &Path) {
+pub fn reload_log(path: &Path) {
     let log = ReloadLog::open(path.to_owned());
     if let Some(last) = log.newest_first().first().cloned() {
         log.add(last);
@@ -70,7 +70,7 @@ pub fn log_of_reloads(path: &Path) {
 
 /// Checks that a join token is rejected without its secret, and that its removal is persisted.
 pub fn join_tokens(path: &Path) {
-    let Ok(tokens) = Tokens::open(path.to_owned()) else {
+    let Ok(tokens) = TokenStore::open(path.to_owned()) else {
         return;
     };
     let now = Timestamp::UNIX_EPOCH;
@@ -78,17 +78,17 @@ pub fn join_tokens(path: &Path) {
         let checked = tokens.check(&token.id, "a secret", None, now);
         assert!(checked.is_err(), "a wrong secret must be rejected");
         if let Ok(true) = tokens.remove(&token.id, now) {
-            let reopened = Tokens::open(path.to_owned()).expect("the saved file loads");
+            let reopened = TokenStore::open(path.to_owned()).expect("the saved file loads");
             assert_eq!(reopened.list(now), tokens.list(now));
         }
     }
 }
 
 /// Checks that a node's report of its Docker containers survives a protobuf round trip.
-pub fn engine_of_a_node(request: v1::PublishFoundRequest) {
-    let Some(Ok(Ok(report))) = request.said.map(|message| answer_of(message, "lb2")) else {
+pub fn container_report(request: v1::PublishFoundRequest) {
+    let Some(Ok(Ok(report))) = request.said.map(|message| decode_report(message, "lb2")) else {
         return;
     };
-    let decoded = answer_of(said_of(Ok(report.clone())), "lb2");
+    let decoded = decode_report(encode_report(Ok(report.clone())), "lb2");
     assert_eq!(decoded, Ok(Ok(report)));
 }

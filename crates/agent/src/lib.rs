@@ -3,11 +3,11 @@
 //! [`run()`] starts an agent from a [`Config`]. It wires together `hafleet-state`, `hafleet-dataplane`,
 //! `hafleet-changes` and `hafleet-controllers`, and serves the API.
 //!
-//! - [`daemon`]: startup and shutdown. [`config`]: `agent.toml`.
+//! - [`daemon`]: startup and shutdown. [`name_server_config`]: `agent.toml`.
 //! - [`api`]: the RPC table, queries and gateways. [`request_limits`] and [`audit`] apply to every call.
 //! - [`health`]: the problems and the status of the fleet. [`host`]: the properties and conditions of this machine.
 //! - [`http`] and [`otlp`]: metrics, the dashboard and traces.
-//! - [`trust`]: the identities of nodes and users, and their revocation.
+//! - [`write_trusted_proxy_rules`]: the identities of nodes and users, and their revocation.
 #![cfg_attr(
     test,
     allow(
@@ -32,13 +32,13 @@ mod trust;
 
 pub use config::{Config, ConfigError};
 pub use daemon::adopt::{
-    TakeOverError, TakenOver, check_taking_over, forget_taking_over, take_over,
+    AdoptError, AdoptedHaproxy, check_adoption, clear_adoption, adopt_haproxy,
 };
 pub use daemon::check::check;
 pub use daemon::error::AgentError;
 pub use daemon::run::{run, run_vrrp, stop_haproxy};
-pub use daemon::standalone_marker::Apart;
-pub use daemon::tasks::Fall;
+pub use daemon::standalone_marker::StandaloneMarker;
+pub use daemon::tasks::TaskFailure;
 pub use hafleet_changes::rpc::routes::route_message;
 pub use hafleet_state::Features;
 pub use trust::node_certificate::load as own_credentials;

@@ -7,7 +7,7 @@ use hafleet_api::v1;
 use hafleet_api::v1::trace_part::Work;
 use hafleet_cluster::Cluster;
 use hafleet_model::{Digest, FleetName, NodeId, with_causes};
-use hafleet_state::{Activation, Outcome, Pace, Reconcile, Traced, begun};
+use hafleet_state::{Activation, Outcome, Schedule, Reconcile, TraceRecord, step_start_time};
 use opentelemetry_proto::tonic::collector::trace::v1::ExportTraceServiceRequest;
 use opentelemetry_proto::tonic::collector::trace::v1::trace_service_client::TraceServiceClient;
 use opentelemetry_proto::tonic::common::v1::any_value::Value;
@@ -22,19 +22,19 @@ use tonic::transport::{Certificate, Channel, ClientTlsConfig, Endpoint};
 use crate::config::TracesConfig;
 
 /// The timeout for connecting to the collector, and for each export.
-const DEADLINE: Duration = Duration::from_secs(5);
+const EXPORT_TIMEOUT: Duration = Duration::from_secs(5);
 /// The number of traces buffered while the collector is unavailable. The oldest are dropped first.
-const MOST_UNSENT: usize = 1_000;
+const MAX_UNSENT: usize = 1_000;
 /// The loop is driven by new traces, and retries failed exports with backoff.
-pub(crate) const PACE: Pace = Pace::every_ms(3_600_000).backoff_ms(2_000, 60_000);
+pub(crate) const SCHEDULE: Schedule = Schedule::every_ms(3_600_000).backoff_ms(2_000, 60_000);
 
 /// The control loop that exports this agent's traces.
 pub(crate) struct OtlpLoop {
     config: TracesConfig,
     resource: Resource,
     cluster: Cluster,
-    parts: mpsc::Receiver<Traced>,
-    unsent: VecDeque<Traced>,
+    receiver: mpsc::Receiver<TraceRecord>,
+    unsent: VecDeque<TraceRecord>,
 }
 
 impl OtlpLoop {
@@ -42,28 +42,28 @@ impl OtlpLoop {
         config: TracesConfig,
         (fleet, node): (&FleetName, &NodeId),
         cluster: Cluster,
-        receiver: mpsc::Receiver<Traced>,
+        receiver: mpsc::Receiver<TraceRecord>,
     ) -> Self {
         Self {
             config,
             resource: Resource {
                 attributes: vec![
-                    text("service.name", "hafleet"),
-                    text("service.version", env!("CARGO_PKG_VERSION")),
-                    text("service.instance.id", node.as_str()),
-                    text("host.name", node.as_str()),
-                    text("hafleet.fleet", fleet.as_str()),
+                    string_attribute("service.name", "hafleet"),
+                    string_attribute("service.version", env!("CARGO_PKG_VERSION")),
+                    string_attribute("service.instance.id", node.as_str()),
+                    string_attribute("host.name", node.as_str()),
+                    string_attribute("hafleet.fleet", fleet.as_str()),
                 ],
                 ..Resource::default()
             },
             cluster,
-            parts: receiver,
+            receiver,
             unsent: VecDeque::new(),
         }
     }
 
-    fn keep(&mut self, traced: Traced) {
-        if self.unsent.len() >= MOST_UNSENT {
+    fn enqueue(&mut self, traced: TraceRecord) {
+        if self.unsent.len() >= MAX_UNSENT {
             self.unsent.pop_front();
         }
         self.unsent.push_back(traced);
@@ -84,7 +84,7 @@ impl OtlpLoop {
             };
             endpoint = endpoint.tls_config(tls).map_err(describe)?;
         }
-        let endpoint = endpoint.connect_timeout(DEADLINE).timeout(DEADLINE);
+        let endpoint = endpoint.connect_timeout(EXPORT_TIMEOUT).timeout(EXPORT_TIMEOUT);
         Ok(endpoint.connect_lazy())
     }
 
@@ -92,7 +92,7 @@ impl OtlpLoop {
     ///
     /// # Errors
     /// The error indicates whether the export can be retried.
-    async fn send(&self) -> Result<(), Unsent> {
+    async fn send(&self) -> Result<(), ExportError> {
         let spans = self.unsent.iter().flat_map(spans).collect();
         let request = ExportTraceServiceRequest {
             resource_spans: vec![ResourceSpans {
@@ -108,13 +108,13 @@ impl OtlpLoop {
                 ..ResourceSpans::default()
             }],
         };
-        let channel = self.channel().map_err(Unsent::Later)?;
+        let channel = self.channel().map_err(ExportError::Retryable)?;
         let sent = TraceServiceClient::new(channel).export(request).await;
         let sent = sent.map_err(|status| {
             let message = format!("{}: {}", self.config.otlp, with_causes(&status));
-            match is_lasting(&status) {
-                true => Unsent::Never(message),
-                false => Unsent::Later(message),
+            match is_permanent(&status) {
+                true => ExportError::Permanent(message),
+                false => ExportError::Retryable(message),
             }
         })?;
         match sent.into_inner().partial_success {
@@ -135,42 +135,42 @@ impl Reconcile for OtlpLoop {
     const NAME: &'static str = "traces";
 
     async fn changed(&mut self) {
-        match self.parts.recv().await {
-            Some(traced) => self.keep(traced),
+        match self.receiver.recv().await {
+            Some(traced) => self.enqueue(traced),
             None => std::future::pending().await,
         }
     }
 
     async fn reconcile(&mut self, _: Activation) -> Outcome {
-        while let Ok(traced) = self.parts.try_recv() {
-            self.keep(traced);
+        while let Ok(traced) = self.receiver.try_recv() {
+            self.enqueue(traced);
         }
         if self.unsent.is_empty() {
             return Outcome::Done;
         }
         let result = self.send().await;
-        if !matches!(result, Err(Unsent::Later(_))) {
+        if !matches!(result, Err(ExportError::Retryable(_))) {
             self.unsent.clear();
         }
         let error = result.err().map(|error| match error {
-            Unsent::Later(message) | Unsent::Never(message) => message,
+            ExportError::Retryable(message) | ExportError::Permanent(message) => message,
         });
         let reported = error.clone();
-        self.cluster.report(|report| report.unsent_traces = reported);
+        self.cluster.update_report(|report| report.unsent_traces = reported);
         error.map_or(Outcome::Done, Outcome::Failed)
     }
 }
 
-enum Unsent {
+enum ExportError {
     /// The same batch may succeed later.
-    Later(String),
+    Retryable(String),
     /// The collector rejects the batch. It is dropped so that it does not block later traces.
-    Never(String),
+    Permanent(String),
 }
 
 /// Returns whether retrying the same batch is pointless (OTLP specification, "Failures"). Transport and authentication
 /// errors are retried, because they may be fixed in the meantime.
-fn is_lasting(status: &tonic::Status) -> bool {
+fn is_permanent(status: &tonic::Status) -> bool {
     use tonic::Code;
     match status.code() {
         Code::Unknown | Code::Internal => std::error::Error::source(status).is_none(),
@@ -185,9 +185,9 @@ fn is_lasting(status: &tonic::Status) -> bool {
 }
 
 /// Builds a span for the node's part of a trace, with a child span for each step.
-fn spans(traced: &Traced) -> Vec<Span> {
-    let Traced { revision, id, part } = traced;
-    let trace_id = id.bytes().to_vec();
+fn spans(traced: &TraceRecord) -> Vec<Span> {
+    let TraceRecord { revision, id, part } = traced;
+    let trace_id = id.to_bytes().to_vec();
     let is_root = part.work() == Work::Write;
     let digest = |name: &str| {
         let text = format!("{id} {} {name}", part.node_id);
@@ -199,15 +199,15 @@ fn spans(traced: &Traced) -> Vec<Span> {
         number.unwrap_or(1).to_be_bytes().to_vec()
     };
     let (node_span_id, parent) = match is_root {
-        true => (id.root().to_vec(), Vec::new()),
-        false => (span_id("apply"), id.root().to_vec()),
+        true => (id.root_span_id().to_vec(), Vec::new()),
+        false => (span_id("apply"), id.root_span_id().to_vec()),
     };
     let end_of = |step: &v1::TraceStep| {
         let duration = step.took.unwrap_or_default();
-        begun(step) + Duration::try_from(duration).unwrap_or_default()
+        step_start_time(step) + Duration::try_from(duration).unwrap_or_default()
     };
     let now = SystemTime::now();
-    let start = part.steps.first().map_or(now, begun);
+    let start = part.steps.first().map_or(now, step_start_time);
     let end = part.steps.last().map_or(now, end_of);
     let node_span = Span {
         trace_id: trace_id.clone(),
@@ -215,11 +215,11 @@ fn spans(traced: &Traced) -> Vec<Span> {
         parent_span_id: parent,
         name: if is_root { "write spec" } else { "apply spec" }.to_owned(),
         kind: SpanKind::Internal.into(),
-        start_time_unix_nano: nanos(start),
-        end_time_unix_nano: nanos(end),
+        start_time_unix_nano: unix_nanos(start),
+        end_time_unix_nano: unix_nanos(end),
         attributes: vec![
-            text("hafleet.node", &part.node_id),
-            text("hafleet.revision", &revision.to_string()),
+            string_attribute("hafleet.node", &part.node_id),
+            string_attribute("hafleet.revision", &revision.to_string()),
         ],
         status: (!part.error.is_empty()).then(|| Status {
             message: part.error.clone(),
@@ -233,19 +233,19 @@ fn spans(traced: &Traced) -> Vec<Span> {
         parent_span_id: node_span_id.clone(),
         name: step.name.clone(),
         kind: SpanKind::Internal.into(),
-        start_time_unix_nano: nanos(begun(step)),
-        end_time_unix_nano: nanos(end_of(step)),
+        start_time_unix_nano: unix_nanos(step_start_time(step)),
+        end_time_unix_nano: unix_nanos(end_of(step)),
         ..Span::default()
     });
     std::iter::once(node_span).chain(steps).collect()
 }
 
-fn nanos(time: SystemTime) -> u64 {
+fn unix_nanos(time: SystemTime) -> u64 {
     let since_epoch = time.duration_since(UNIX_EPOCH).unwrap_or_default();
     u64::try_from(since_epoch.as_nanos()).unwrap_or(u64::MAX)
 }
 
-fn text(key: &str, value: &str) -> KeyValue {
+fn string_attribute(key: &str, value: &str) -> KeyValue {
     KeyValue {
         key: key.to_owned(),
         value: Some(AnyValue {

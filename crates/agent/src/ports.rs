@@ -11,7 +11,7 @@ use parking_lot::Mutex;
 use tokio::net::{TcpListener, TcpSocket};
 use tokio::time::sleep;
 
-const RETRY: Duration = Duration::from_secs(1);
+const BIND_RETRY_INTERVAL: Duration = Duration::from_secs(1);
 
 /// The current bind errors, by the port's key in `agent.toml`.
 #[derive(Debug, Clone, Default)]
@@ -22,7 +22,7 @@ pub(crate) struct Ports(Arc<Mutex<BTreeMap<&'static str, String>>>);
 pub(crate) struct Port {
     key: &'static str,
     address: SocketAddr,
-    all: Ports,
+    errors: Ports,
 }
 
 impl Ports {
@@ -31,12 +31,12 @@ impl Ports {
         Port {
             key,
             address,
-            all: self.clone(),
+            errors: self.clone(),
         }
     }
 
     /// Returns the bind errors as one message, or `None` if there are none.
-    pub(crate) fn missing(&self) -> Option<String> {
+    pub(crate) fn bind_errors(&self) -> Option<String> {
         let errors = self.0.lock();
         let messages: Vec<_> = errors.values().map(String::as_str).collect();
         (!messages.is_empty()).then(|| messages.join(", "))
@@ -49,7 +49,7 @@ impl Port {
         loop {
             match bind(self.address) {
                 Ok(listener) => {
-                    self.give_up();
+                    self.clear_error();
                     return listener;
                 }
                 Err(error) => {
@@ -58,21 +58,21 @@ impl Port {
                         _ => format!("cannot be bound: {error}"),
                     };
                     let message = format!("{} {} {reason}", self.key, self.address);
-                    self.all.0.lock().insert(self.key, message);
+                    self.errors.0.lock().insert(self.key, message);
                 }
             }
-            sleep(RETRY).await;
+            sleep(BIND_RETRY_INTERVAL).await;
         }
     }
 
     /// Stops reporting this port's bind error.
-    pub(crate) fn give_up(&self) {
-        self.all.0.lock().remove(self.key);
+    pub(crate) fn clear_error(&self) {
+        self.errors.0.lock().remove(self.key);
     }
 
     /// Returns this port's bind error, if any.
-    pub(crate) fn problem(&self) -> Option<String> {
-        self.all.0.lock().get(self.key).cloned()
+    pub(crate) fn bind_error(&self) -> Option<String> {
+        self.errors.0.lock().get(self.key).cloned()
     }
 }
 
@@ -102,13 +102,13 @@ mod tests {
         let ports = Ports::default();
         let port = ports.port("http.listen", address);
         let listening = tokio::spawn(async move { port.listen().await });
-        while ports.missing().is_none() {
+        while ports.bind_errors().is_none() {
             sleep(Duration::from_millis(5)).await;
         }
         let expected = format!("http.listen {address} is already in use");
-        assert_eq!(ports.missing(), Some(expected));
+        assert_eq!(ports.bind_errors(), Some(expected));
         drop(other);
         assert_eq!(listening.await.unwrap().local_addr().unwrap(), address);
-        assert_eq!(ports.missing(), None);
+        assert_eq!(ports.bind_errors(), None);
     }
 }

@@ -12,9 +12,9 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use std::task::{Context, Poll};
 use std::time::{Duration, Instant};
 
-use hafleet_identity::tally::Tally;
+use hafleet_identity::event_counter::EventCounter;
 use hafleet_identity::{Caller, Identity};
-use hafleet_kit::Rates;
+use hafleet_kit::KeyedRateLimiter;
 use http_body::{Frame, SizeHint};
 use parking_lot::Mutex;
 use tokio::time::Sleep;
@@ -25,7 +25,7 @@ use tonic::transport::Server;
 use crate::config::RequestLimits;
 
 /// The streaming RPCs, whose request bodies never end.
-const GOSSIP: [&str; 2] = ["/hafleet.v1.Peer/Gossip", "/hafleet.v1.Peer/GossipBothWays"];
+const GOSSIP_PATHS: [&str; 2] = ["/hafleet.v1.Peer/Gossip", "/hafleet.v1.Peer/GossipBothWays"];
 /// The multiplier for a node's rate limit, which is higher because a node relays the requests of all its users.
 const NODE_FACTOR: NonZeroU32 = const { NonZeroU32::new(20).unwrap() };
 /// The idle time before an HTTP/2 ping, and the timeout for its acknowledgement.
@@ -54,21 +54,21 @@ pub(crate) struct RequestGuard {
 
 struct Shared {
     limits: RequestLimits,
-    people: Rates<Identity>,
-    nodes: Rates<Identity>,
-    sent: Mutex<HashMap<Identity, Arc<AtomicUsize>>>,
-    refused: Mutex<Tally>,
+    users: KeyedRateLimiter<Identity>,
+    nodes: KeyedRateLimiter<Identity>,
+    in_flight: Mutex<HashMap<Identity, Arc<AtomicUsize>>>,
+    rejections: Mutex<EventCounter>,
 }
 
 impl RequestGuard {
     pub(crate) fn new(limits: RequestLimits) -> Self {
         let user_rate = limits.requests_per_second;
         let shared = Shared {
-            people: Rates::new(user_rate),
-            nodes: Rates::new(user_rate.saturating_mul(NODE_FACTOR)),
+            users: KeyedRateLimiter::new(user_rate),
+            nodes: KeyedRateLimiter::new(user_rate.saturating_mul(NODE_FACTOR)),
             limits,
-            sent: Mutex::default(),
-            refused: Mutex::default(),
+            in_flight: Mutex::default(),
+            rejections: Mutex::default(),
         };
         Self {
             shared: Arc::new(shared),
@@ -80,12 +80,12 @@ impl Shared {
     fn admit(&self, caller: &Identity) -> Result<(), Status> {
         let rates = match caller.node_id() {
             Some(_) => &self.nodes,
-            None => &self.people,
+            None => &self.users,
         };
         if rates.allow(caller.clone(), Instant::now()) {
             return Ok(());
         }
-        self.count(caller, "request rate limit exceeded");
+        self.log_rejection(caller, "request rate limit exceeded");
         let per_second = self.limits.requests_per_second;
         Err(Status::resource_exhausted(format!(
             "too many requests: the limit is {per_second} per second per user; retry shortly \
@@ -94,8 +94,8 @@ impl Shared {
     }
 
     /// Returns the counter of `caller`'s in-flight request bytes.
-    fn sent_by(&self, caller: &Identity) -> Arc<AtomicUsize> {
-        let mut in_flight = self.sent.lock();
+    fn in_flight_bytes(&self, caller: &Identity) -> Arc<AtomicUsize> {
+        let mut in_flight = self.in_flight.lock();
         if in_flight.len() > MAX_CALLERS {
             in_flight.retain(|_, bytes| Arc::strong_count(bytes) > 1);
         }
@@ -103,9 +103,9 @@ impl Shared {
     }
 
     /// Counts a rejection. Logging is rate-limited, because one caller can cause many rejections.
-    fn count(&self, caller: &Identity, reason: &str) {
-        let mut rejections = self.refused.lock();
-        let summary = rejections.one_more(Instant::now());
+    fn log_rejection(&self, caller: &Identity, reason: &str) {
+        let mut rejections = self.rejections.lock();
+        let summary = rejections.record(Instant::now());
         drop(rejections);
         if let Some((count, since_last)) = summary {
             tracing::warn!(%caller, reason, count, since_last, "rejecting requests");
@@ -114,10 +114,10 @@ impl Shared {
 }
 
 impl<S> tower::Layer<S> for RequestGuard {
-    type Service = Guarded<S>;
+    type Service = GuardedService<S>;
 
-    fn layer(&self, inner: S) -> Guarded<S> {
-        Guarded {
+    fn layer(&self, inner: S) -> GuardedService<S> {
+        GuardedService {
             shared: Arc::clone(&self.shared),
             inner,
         }
@@ -126,12 +126,12 @@ impl<S> tower::Layer<S> for RequestGuard {
 
 /// A service wrapped by [`RequestGuard`].
 #[derive(Clone)]
-pub(crate) struct Guarded<S> {
+pub(crate) struct GuardedService<S> {
     shared: Arc<Shared>,
     inner: S,
 }
 
-impl<S> tower::Service<http::Request<Body>> for Guarded<S>
+impl<S> tower::Service<http::Request<Body>> for GuardedService<S>
 where
     S: tower::Service<http::Request<Body>, Response = http::Response<Body>>,
     S::Future: Send + 'static,
@@ -154,12 +154,12 @@ where
         if let Err(status) = self.shared.admit(&caller) {
             return Box::pin(async move { Ok(status.into_http()) });
         }
-        if GOSSIP.contains(&request.uri().path()) {
+        if GOSSIP_PATHS.contains(&request.uri().path()) {
             return Box::pin(self.inner.call(request));
         }
-        let in_flight = Arc::new(Sending {
+        let in_flight = Arc::new(InFlightBytes {
             bytes: AtomicUsize::default(),
-            total: self.shared.sent_by(&caller),
+            total: self.shared.in_flight_bytes(&caller),
         });
         let (shared, body_in_flight) = (Arc::clone(&self.shared), Arc::clone(&in_flight));
         let request = request.map(|inner| {
@@ -167,7 +167,7 @@ where
                 deadline: Box::pin(tokio::time::sleep(shared.limits.message_deadline)),
                 shared,
                 caller,
-                sending: body_in_flight,
+                in_flight: body_in_flight,
                 inner,
             })
         });
@@ -181,12 +181,12 @@ where
 }
 
 /// The bytes received for one request. They count toward the caller's total until this value is dropped.
-struct Sending {
+struct InFlightBytes {
     bytes: AtomicUsize,
     total: Arc<AtomicUsize>,
 }
 
-impl Drop for Sending {
+impl Drop for InFlightBytes {
     fn drop(&mut self) {
         let bytes = self.bytes.load(Ordering::Relaxed);
         self.total.fetch_sub(bytes, Ordering::Relaxed);
@@ -198,19 +198,19 @@ struct TimedBody {
     deadline: Pin<Box<Sleep>>,
     shared: Arc<Shared>,
     caller: Identity,
-    sending: Arc<Sending>,
+    in_flight: Arc<InFlightBytes>,
     inner: Body,
 }
 
 impl TimedBody {
-    fn count(&self, len: usize) -> Result<(), Status> {
-        self.sending.bytes.fetch_add(len, Ordering::Relaxed);
-        let total = self.sending.total.fetch_add(len, Ordering::Relaxed) + len;
+    fn add_bytes(&self, len: usize) -> Result<(), Status> {
+        self.in_flight.bytes.fetch_add(len, Ordering::Relaxed);
+        let total = self.in_flight.total.fetch_add(len, Ordering::Relaxed) + len;
         if total <= self.shared.limits.message_bytes {
             return Ok(());
         }
         self.shared
-            .count(&self.caller, "in-flight byte limit exceeded");
+            .log_rejection(&self.caller, "in-flight byte limit exceeded");
         Err(Status::resource_exhausted(
             "too much request data in flight; wait for pending responses",
         ))
@@ -228,11 +228,11 @@ impl http_body::Body for TimedBody {
         match Pin::new(&mut self.inner).poll_frame(context) {
             Poll::Ready(Some(Ok(frame))) => {
                 let len = frame.data_ref().map_or(0, bytes::Bytes::len);
-                Poll::Ready(Some(self.count(len).map(|()| frame)))
+                Poll::Ready(Some(self.add_bytes(len).map(|()| frame)))
             }
             Poll::Pending if self.deadline.as_mut().poll(context).is_ready() => {
                 self.shared
-                    .count(&self.caller, "request body timed out");
+                    .log_rejection(&self.caller, "request body timed out");
                 let timeout = self.shared.limits.message_deadline;
                 let message = format!("the request was not received completely within {timeout:?}");
                 Poll::Ready(Some(Err(Status::deadline_exceeded(message))))

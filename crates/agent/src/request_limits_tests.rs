@@ -1,5 +1,5 @@
 use bytes::Bytes;
-use hafleet_identity::{PersonName, Principal, Role};
+use hafleet_identity::{UserName, Principal, Role};
 use hafleet_model::{FleetName, NodeId};
 use http_body::Body as _;
 use tokio::sync::mpsc;
@@ -8,11 +8,11 @@ use tower::{Layer as _, Service as _};
 
 use super::*;
 
-fn person(name: &str) -> Identity {
+fn user(name: &str) -> Identity {
     Identity {
         fleet: FleetName::new("shop").unwrap(),
-        principal: Principal::Person {
-            name: PersonName::new(name).unwrap(),
+        principal: Principal::User {
+            name: UserName::new(name).unwrap(),
             role: Role::Viewer,
         },
     }
@@ -29,19 +29,19 @@ fn rate_limit_is_per_caller() {
         ..RequestLimits::default()
     });
     let admitted = |caller: &Identity| (0..150).filter(|_| guard.shared.admit(caller).is_ok()).count();
-    let ada = admitted(&person("ada"));
+    let ada = admitted(&user("ada"));
     assert!((10..50).contains(&ada), "{ada}");
-    let status = guard.shared.admit(&person("ada")).unwrap_err();
+    let status = guard.shared.admit(&user("ada")).unwrap_err();
     assert_eq!(status.code(), Code::ResourceExhausted);
     assert!(status.message().contains("limits.requests_per_second"));
-    assert!(guard.shared.admit(&person("bob")).is_ok());
+    assert!(guard.shared.admit(&user("bob")).is_ok());
     assert_eq!(admitted(&node()), 150);
 }
 
 /// A request body whose chunks come from a channel.
-struct Parts(mpsc::Receiver<Bytes>);
+struct ChannelBody(mpsc::Receiver<Bytes>);
 
-impl http_body::Body for Parts {
+impl http_body::Body for ChannelBody {
     type Data = Bytes;
     type Error = Status;
 
@@ -61,16 +61,16 @@ fn body(guard: &RequestGuard, caller: &Identity) -> (mpsc::Sender<Bytes>, TimedB
         deadline: Box::pin(tokio::time::sleep(guard.shared.limits.message_deadline)),
         shared: Arc::clone(&guard.shared),
         caller: caller.clone(),
-        sending: Arc::new(Sending {
+        in_flight: Arc::new(InFlightBytes {
             bytes: AtomicUsize::default(),
-            total: guard.shared.sent_by(caller),
+            total: guard.shared.in_flight_bytes(caller),
         }),
-        inner: Body::new(Parts(chunks)),
+        inner: Body::new(ChannelBody(chunks)),
     };
     (sender, body)
 }
 
-async fn next(body: &mut TimedBody) -> Option<Result<usize, Code>> {
+async fn next_frame_len(body: &mut TimedBody) -> Option<Result<usize, Code>> {
     let frame = std::future::poll_fn(|context| Pin::new(&mut *body).poll_frame(context)).await?;
     Some(match frame {
         Ok(frame) => Ok(frame.data_ref().map_or(0, Bytes::len)),
@@ -81,7 +81,7 @@ async fn next(body: &mut TimedBody) -> Option<Result<usize, Code>> {
 #[tokio::test(start_paused = true)]
 async fn slow_request_body_times_out() {
     let guard = RequestGuard::new(RequestLimits::default());
-    let (sender, mut body) = body(&guard, &person("ada"));
+    let (sender, mut body) = body(&guard, &user("ada"));
     tokio::spawn(async move {
         while sender.send(Bytes::from_static(b"x")).await.is_ok() {
             tokio::time::sleep(Duration::from_secs(4)).await;
@@ -89,7 +89,7 @@ async fn slow_request_body_times_out() {
     });
     let mut chunks = 0;
     let end = loop {
-        match next(&mut body).await {
+        match next_frame_len(&mut body).await {
             Some(Ok(_)) => chunks += 1,
             other => break other,
         }
@@ -104,19 +104,19 @@ async fn in_flight_bytes_are_limited_per_caller() {
         message_bytes: 100,
         ..RequestLimits::default()
     });
-    let (first, mut first_body) = body(&guard, &person("ada"));
-    let (second, mut second_body) = body(&guard, &person("ada"));
-    let (other, mut other_body) = body(&guard, &person("bob"));
+    let (first, mut first_body) = body(&guard, &user("ada"));
+    let (second, mut second_body) = body(&guard, &user("ada"));
+    let (other, mut other_body) = body(&guard, &user("bob"));
     for sender in [&first, &second, &other] {
         sender.send(Bytes::from_static(&[0; 60])).await.unwrap();
     }
-    assert_eq!(next(&mut first_body).await, Some(Ok(60)));
-    assert_eq!(next(&mut second_body).await, Some(Err(Code::ResourceExhausted)));
-    assert_eq!(next(&mut other_body).await, Some(Ok(60)));
+    assert_eq!(next_frame_len(&mut first_body).await, Some(Ok(60)));
+    assert_eq!(next_frame_len(&mut second_body).await, Some(Err(Code::ResourceExhausted)));
+    assert_eq!(next_frame_len(&mut other_body).await, Some(Ok(60)));
     drop((first_body, second_body));
-    let (retry, mut retry_body) = body(&guard, &person("ada"));
+    let (retry, mut retry_body) = body(&guard, &user("ada"));
     retry.send(Bytes::from_static(&[0; 60])).await.unwrap();
-    assert_eq!(next(&mut retry_body).await, Some(Ok(60)));
+    assert_eq!(next_frame_len(&mut retry_body).await, Some(Ok(60)));
 }
 
 #[tokio::test]

@@ -1,13 +1,13 @@
 //! The access table: which callers may use each method, and which node handles it.
 
 use hafleet_identity::{Caller, Principal, Role};
-use hafleet_model::spec::Standing;
+use hafleet_model::spec::SpecPermission;
 
 use crate::Failure;
 
 /// The callers that may use a method.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Needed {
+pub enum AccessRule {
     /// Any holder of a certificate from this fleet.
     Anyone,
     /// Users with at least this role, either directly or through a node that forwards the call.
@@ -15,26 +15,26 @@ pub enum Needed {
     /// Only nodes acting on their own behalf.
     Node,
     /// Nodes acting on their own behalf, and users with at least this role.
-    NodeOr(Role),
+    NodeOrRole(Role),
     /// Only nodes acting on behalf of a user with at least this role. The call concerns the calling node, so no other
     /// node may relay it.
-    NodeFor(Role),
+    NodeOnBehalfOf(Role),
 }
 
-impl Needed {
+impl AccessRule {
     /// Returns the name of the required role, for error messages.
     pub fn as_str(self) -> &'static str {
         match self {
             Self::Anyone => "none",
-            Self::Role(role) | Self::NodeOr(role) => role.as_str(),
-            Self::Node | Self::NodeFor(_) => "node",
+            Self::Role(role) | Self::NodeOrRole(role) => role.as_str(),
+            Self::Node | Self::NodeOnBehalfOf(_) => "node",
         }
     }
 
     /// Returns whether the rule requires a role that can make changes.
     fn is_audited(self) -> bool {
         match self {
-            Self::Role(role) | Self::NodeOr(role) | Self::NodeFor(role) => role > Role::Viewer,
+            Self::Role(role) | Self::NodeOrRole(role) | Self::NodeOnBehalfOf(role) => role > Role::Viewer,
             Self::Anyone | Self::Node => false,
         }
     }
@@ -42,31 +42,31 @@ impl Needed {
     /// Returns whether `caller` satisfies the rule. `is_forwarded` means that a node made the call on their behalf.
     fn allows(self, caller: &Principal, is_forwarded: bool) -> bool {
         match (self, caller) {
-            (Self::Anyone, _) | (Self::Node | Self::NodeOr(_), Principal::Node(_)) => true,
-            (Self::Role(required) | Self::NodeOr(required), Principal::Person { role, .. }) => {
+            (Self::Anyone, _) | (Self::Node | Self::NodeOrRole(_), Principal::Node(_)) => true,
+            (Self::Role(required) | Self::NodeOrRole(required), Principal::User { role, .. }) => {
                 *role >= required
             }
-            (Self::NodeFor(required), Principal::Person { role, .. }) => {
+            (Self::NodeOnBehalfOf(required), Principal::User { role, .. }) => {
                 is_forwarded && *role >= required
             }
-            (Self::Role(_) | Self::NodeFor(_), Principal::Node(_))
-            | (Self::Node, Principal::Person { .. }) => false,
+            (Self::Role(_) | Self::NodeOnBehalfOf(_), Principal::Node(_))
+            | (Self::Node, Principal::User { .. }) => false,
         }
     }
 }
 
-const VIEWER: Needed = Needed::Role(Role::Viewer);
-const OPERATOR: Needed = Needed::Role(Role::Operator);
-const ADMIN: Needed = Needed::Role(Role::Admin);
+const VIEWER: AccessRule = AccessRule::Role(Role::Viewer);
+const OPERATOR: AccessRule = AccessRule::Role(Role::Operator);
+const ADMIN: AccessRule = AccessRule::Role(Role::Admin);
 
 /// The node that handles a method.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum AnsweredBy {
+pub enum HandledBy {
     /// The node that received the call.
     ThisNode,
     Leader {
         /// The command that shows whether the call took effect if the response is lost, such as `hafleet spec history`.
-        telling: &'static str,
+        verify_command: &'static str,
     },
     /// The node that the request names, or the receiving node if that field is empty.
     NamedNode {
@@ -75,25 +75,25 @@ pub enum AnsweredBy {
     },
 }
 
-const HERE: AnsweredBy = AnsweredBy::ThisNode;
-const FIRST: AnsweredBy = AnsweredBy::NamedNode { field: 1 };
-const SECOND: AnsweredBy = AnsweredBy::NamedNode { field: 2 };
+const LOCAL: HandledBy = HandledBy::ThisNode;
+const NODE_IN_FIELD_1: HandledBy = HandledBy::NamedNode { field: 1 };
+const NODE_IN_FIELD_2: HandledBy = HandledBy::NamedNode { field: 2 };
 
-const fn leader(verify_command: &'static str) -> AnsweredBy {
-    AnsweredBy::Leader { telling: verify_command }
+const fn leader(verify_command: &'static str) -> HandledBy {
+    HandledBy::Leader { verify_command }
 }
 
-const SPECS: AnsweredBy = leader("hafleet spec history");
-const CERTIFICATES: AnsweredBy = leader("hafleet certificate list");
-const KEYS: AnsweredBy = leader("hafleet elb key list");
-const SOURCES: AnsweredBy = leader("hafleet sources");
-const OVERRIDES: AnsweredBy = leader("hafleet overrides");
-const BLOCKS: AnsweredBy = leader("hafleet blocks");
-const ROLLOUT: AnsweredBy = leader("hafleet rollout");
-const DNS: AnsweredBy = leader("hafleet dns");
+const LEADER_SPECS: HandledBy = leader("hafleet spec history");
+const LEADER_CERTIFICATES: HandledBy = leader("hafleet certificate list");
+const LEADER_KEYS: HandledBy = leader("hafleet elb key list");
+const LEADER_SOURCES: HandledBy = leader("hafleet sources");
+const LEADER_OVERRIDES: HandledBy = leader("hafleet overrides");
+const LEADER_BLOCKS: HandledBy = leader("hafleet blocks");
+const LEADER_ROLLOUT: HandledBy = leader("hafleet rollout");
+const LEADER_DNS: HandledBy = leader("hafleet dns");
 
 /// The name, access rule and handling node of each method of a service.
-type Methods = &'static [(&'static str, Needed, AnsweredBy)];
+type Methods = &'static [(&'static str, AccessRule, HandledBy)];
 
 /// The access table. Calls to unlisted methods are rejected, and a test compares the table with the service
 /// descriptors.
@@ -110,136 +110,136 @@ pub const SERVICES: [(&str, Methods); 6] = [
 ];
 
 const ADMIN_METHODS: Methods = &[
-    ("GetStatus", VIEWER, HERE),
-    ("WatchStatus", VIEWER, HERE),
-    ("GetNode", VIEWER, FIRST),
-    ("CheckSpec", VIEWER, HERE),
-    ("RenderSpec", VIEWER, SECOND),
-    ("GetRoute", VIEWER, SECOND),
-    ("PlanSpec", VIEWER, HERE),
-    ("ApplySpec", ADMIN, SPECS),
-    ("EditSpec", ADMIN, SPECS),
-    ("RollbackSpec", ADMIN, SPECS),
-    ("StartRollout", ADMIN, ROLLOUT),
-    ("GetRollout", VIEWER, ROLLOUT),
-    ("PromoteRollout", ADMIN, SPECS),
-    ("PauseRollout", OPERATOR, ROLLOUT),
-    ("ResumeRollout", ADMIN, ROLLOUT),
-    ("AbortRollout", OPERATOR, ROLLOUT),
-    ("GetSpec", VIEWER, HERE),
-    ("GetSpecFiles", VIEWER, HERE),
-    ("ListSpecHistory", VIEWER, HERE),
-    ("DiffSpec", VIEWER, HERE),
-    ("GetSpecSchema", VIEWER, HERE),
-    ("ListCertificates", VIEWER, HERE),
-    ("GetCertificate", VIEWER, HERE),
-    ("ListCertificateOrders", VIEWER, CERTIFICATES),
-    ("OrderCertificate", ADMIN, CERTIFICATES),
-    ("ListCertificateIssuers", VIEWER, HERE),
-    ("PutCertificateIssuer", ADMIN, CERTIFICATES),
-    ("PutCertificate", ADMIN, CERTIFICATES),
-    ("RemoveCertificate", ADMIN, CERTIFICATES),
-    ("PutAccessKey", ADMIN, KEYS),
-    ("RemoveAccessKey", ADMIN, KEYS),
-    ("ListAccessKeys", ADMIN, HERE),
-    ("ListSources", VIEWER, SOURCES),
-    ("RotateSecretsKey", ADMIN, CERTIFICATES),
-    ("ConfirmEndpoints", OPERATOR, SOURCES),
-    ("ListOverrides", VIEWER, HERE),
-    ("DrainNode", OPERATOR, OVERRIDES),
-    ("UndrainNode", OPERATOR, OVERRIDES),
-    ("SetServerState", OPERATOR, OVERRIDES),
-    ("SetServerWeight", OPERATOR, OVERRIDES),
-    ("BlockNetworks", OPERATOR, BLOCKS),
-    ("UnblockNetworks", OPERATOR, BLOCKS),
-    ("ListBlocks", VIEWER, HERE),
-    ("ListDns", VIEWER, DNS),
-    ("PlanDns", VIEWER, DNS),
-    ("AdoptDns", ADMIN, DNS),
-    ("ReleaseDns", ADMIN, DNS),
-    ("WatchDeparture", VIEWER, HERE),
-    ("ForgetNode", ADMIN, OVERRIDES),
-    ("LeaveFleet", OPERATOR, FIRST),
-    ("FollowFleet", OPERATOR, FIRST),
-    ("GetOwnConfiguration", ADMIN, FIRST),
-    ("ReloadNode", OPERATOR, FIRST),
-    ("DismissConflict", ADMIN, OVERRIDES),
-    ("AcceptLeave", Needed::NodeFor(Role::Operator), OVERRIDES),
-    ("PublishFound", Needed::Node, HERE),
-    ("ShareCounts", Needed::Node, HERE),
-    ("GetTrace", VIEWER, HERE),
-    ("ListAudit", OPERATOR, HERE),
-    ("PublishRevocations", ADMIN, HERE),
-    ("GetRevocations", Needed::NodeOr(Role::Viewer), HERE),
-    ("CreateJoinToken", ADMIN, HERE),
-    ("ListJoinTokens", ADMIN, HERE),
-    ("RemoveJoinToken", ADMIN, HERE),
-    ("PutIssuer", Needed::NodeOr(Role::Admin), CERTIFICATES),
-    ("RenewCertificate", Needed::NodeOr(Role::Viewer), HERE),
-    ("CertifyPerson", Needed::NodeOr(Role::Admin), HERE),
-    ("RevokePerson", ADMIN, HERE),
-    ("ListAdmissions", ADMIN, HERE),
-    ("FetchAdmissions", Needed::Node, HERE),
-    ("CreateLogin", VIEWER, HERE),
+    ("GetStatus", VIEWER, LOCAL),
+    ("WatchStatus", VIEWER, LOCAL),
+    ("GetNode", VIEWER, NODE_IN_FIELD_1),
+    ("CheckSpec", VIEWER, LOCAL),
+    ("RenderSpec", VIEWER, NODE_IN_FIELD_2),
+    ("GetRoute", VIEWER, NODE_IN_FIELD_2),
+    ("PlanSpec", VIEWER, LOCAL),
+    ("ApplySpec", ADMIN, LEADER_SPECS),
+    ("EditSpec", ADMIN, LEADER_SPECS),
+    ("RollbackSpec", ADMIN, LEADER_SPECS),
+    ("StartRollout", ADMIN, LEADER_ROLLOUT),
+    ("GetRollout", VIEWER, LEADER_ROLLOUT),
+    ("PromoteRollout", ADMIN, LEADER_SPECS),
+    ("PauseRollout", OPERATOR, LEADER_ROLLOUT),
+    ("ResumeRollout", ADMIN, LEADER_ROLLOUT),
+    ("AbortRollout", OPERATOR, LEADER_ROLLOUT),
+    ("GetSpec", VIEWER, LOCAL),
+    ("GetSpecFiles", VIEWER, LOCAL),
+    ("ListSpecHistory", VIEWER, LOCAL),
+    ("DiffSpec", VIEWER, LOCAL),
+    ("GetSpecSchema", VIEWER, LOCAL),
+    ("ListCertificates", VIEWER, LOCAL),
+    ("GetCertificate", VIEWER, LOCAL),
+    ("ListCertificateOrders", VIEWER, LEADER_CERTIFICATES),
+    ("OrderCertificate", ADMIN, LEADER_CERTIFICATES),
+    ("ListCertificateIssuers", VIEWER, LOCAL),
+    ("PutCertificateIssuer", ADMIN, LEADER_CERTIFICATES),
+    ("PutCertificate", ADMIN, LEADER_CERTIFICATES),
+    ("RemoveCertificate", ADMIN, LEADER_CERTIFICATES),
+    ("PutAccessKey", ADMIN, LEADER_KEYS),
+    ("RemoveAccessKey", ADMIN, LEADER_KEYS),
+    ("ListAccessKeys", ADMIN, LOCAL),
+    ("ListSources", VIEWER, LEADER_SOURCES),
+    ("RotateSecretsKey", ADMIN, LEADER_CERTIFICATES),
+    ("ConfirmEndpoints", OPERATOR, LEADER_SOURCES),
+    ("ListOverrides", VIEWER, LOCAL),
+    ("DrainNode", OPERATOR, LEADER_OVERRIDES),
+    ("UndrainNode", OPERATOR, LEADER_OVERRIDES),
+    ("SetServerState", OPERATOR, LEADER_OVERRIDES),
+    ("SetServerWeight", OPERATOR, LEADER_OVERRIDES),
+    ("BlockNetworks", OPERATOR, LEADER_BLOCKS),
+    ("UnblockNetworks", OPERATOR, LEADER_BLOCKS),
+    ("ListBlocks", VIEWER, LOCAL),
+    ("ListDns", VIEWER, LEADER_DNS),
+    ("PlanDns", VIEWER, LEADER_DNS),
+    ("AdoptDns", ADMIN, LEADER_DNS),
+    ("ReleaseDns", ADMIN, LEADER_DNS),
+    ("WatchDeparture", VIEWER, LOCAL),
+    ("ForgetNode", ADMIN, LEADER_OVERRIDES),
+    ("LeaveFleet", OPERATOR, NODE_IN_FIELD_1),
+    ("FollowFleet", OPERATOR, NODE_IN_FIELD_1),
+    ("GetOwnConfiguration", ADMIN, NODE_IN_FIELD_1),
+    ("ReloadNode", OPERATOR, NODE_IN_FIELD_1),
+    ("DismissConflict", ADMIN, LEADER_OVERRIDES),
+    ("AcceptLeave", AccessRule::NodeOnBehalfOf(Role::Operator), LEADER_OVERRIDES),
+    ("PublishFound", AccessRule::Node, LOCAL),
+    ("ShareCounts", AccessRule::Node, LOCAL),
+    ("GetTrace", VIEWER, LOCAL),
+    ("ListAudit", OPERATOR, LOCAL),
+    ("PublishRevocations", ADMIN, LOCAL),
+    ("GetRevocations", AccessRule::NodeOrRole(Role::Viewer), LOCAL),
+    ("CreateJoinToken", ADMIN, LOCAL),
+    ("ListJoinTokens", ADMIN, LOCAL),
+    ("RemoveJoinToken", ADMIN, LOCAL),
+    ("PutIssuer", AccessRule::NodeOrRole(Role::Admin), LEADER_CERTIFICATES),
+    ("RenewCertificate", AccessRule::NodeOrRole(Role::Viewer), LOCAL),
+    ("CertifyPerson", AccessRule::NodeOrRole(Role::Admin), LOCAL),
+    ("RevokePerson", ADMIN, LOCAL),
+    ("ListAdmissions", ADMIN, LOCAL),
+    ("FetchAdmissions", AccessRule::Node, LOCAL),
+    ("CreateLogin", VIEWER, LOCAL),
 ];
 
 const QUERY_METHODS: Methods = &[
-    ("Check", VIEWER, HERE),
-    ("Evaluate", VIEWER, HERE),
-    ("GetPart", Needed::NodeOr(Role::Viewer), HERE),
+    ("Check", VIEWER, LOCAL),
+    ("Evaluate", VIEWER, LOCAL),
+    ("GetPart", AccessRule::NodeOrRole(Role::Viewer), LOCAL),
 ];
 
 /// The agent-to-agent protocol (`proto/hafleet/v1/peer.proto`).
 const PEER_METHODS: Methods = &[
-    ("Gossip", Needed::Node, HERE),
-    ("GossipBothWays", Needed::Node, HERE),
-    ("Heads", Needed::Node, HERE),
-    ("WhoLeads", Needed::Node, HERE),
-    ("StoreDocument", Needed::Node, HERE),
-    ("StoreWhole", Needed::Node, HERE),
-    ("FetchDocument", Needed::Node, HERE),
-    ("FetchText", Needed::Node, HERE),
-    ("Conflicts", Needed::Node, HERE),
-    ("ShareKey", Needed::Node, HERE),
+    ("Gossip", AccessRule::Node, LOCAL),
+    ("GossipBothWays", AccessRule::Node, LOCAL),
+    ("Heads", AccessRule::Node, LOCAL),
+    ("WhoLeads", AccessRule::Node, LOCAL),
+    ("StoreDocument", AccessRule::Node, LOCAL),
+    ("StoreWhole", AccessRule::Node, LOCAL),
+    ("FetchDocument", AccessRule::Node, LOCAL),
+    ("FetchText", AccessRule::Node, LOCAL),
+    ("Conflicts", AccessRule::Node, LOCAL),
+    ("ShareKey", AccessRule::Node, LOCAL),
 ];
 
 const HEALTH_METHODS: Methods = &[
-    ("Check", Needed::Anyone, HERE),
-    ("Watch", Needed::Anyone, HERE),
+    ("Check", AccessRule::Anyone, LOCAL),
+    ("Watch", AccessRule::Anyone, LOCAL),
 ];
 
-const REFLECTION_METHODS: Methods = &[("ServerReflectionInfo", Needed::Anyone, HERE)];
+const REFLECTION_METHODS: Methods = &[("ServerReflectionInfo", AccessRule::Anyone, LOCAL)];
 
 /// An lb-agent request (see `hafleet-gateways`) that reconfigures the whole fleet, like `ApplySpec`.
 pub const RELOAD_FLEET: Method = Method {
     name: "POST /reloadHaproxy",
-    needed: ADMIN,
-    answered_by: HERE,
+    rule: ADMIN,
+    handled_by: LOCAL,
 };
 /// An lb-agent request that reconfigures only this node. Nodes are allowed, because a local caller acts as the node.
 pub const RELOAD_NODE: Method = Method {
     name: "POST /reloadHaproxy",
-    needed: Needed::NodeOr(Role::Admin),
-    answered_by: HERE,
+    rule: AccessRule::NodeOrRole(Role::Admin),
+    handled_by: LOCAL,
 };
 /// An lb-agent request for the states of servers.
 pub const GET_BACKENDS: Method = Method {
     name: "/getBackends",
-    needed: Needed::NodeOr(Role::Viewer),
-    answered_by: HERE,
+    rule: AccessRule::NodeOrRole(Role::Viewer),
+    handled_by: LOCAL,
 };
 
 /// The read-only actions of the Elastic Load Balancing API.
 pub const ELB_DESCRIBE: Method = Method {
     name: "ELB Describe",
-    needed: VIEWER,
-    answered_by: HERE,
+    rule: VIEWER,
+    handled_by: LOCAL,
 };
 /// The Elastic Load Balancing actions that modify load balancers, like `EditSpec`.
 pub const ELB_CHANGE: Method = Method {
     name: "ELB Change",
-    needed: ADMIN,
-    answered_by: HERE,
+    rule: ADMIN,
+    handled_by: LOCAL,
 };
 
 /// An entry of the access table.
@@ -247,12 +247,12 @@ pub const ELB_CHANGE: Method = Method {
 pub struct Method {
     /// The method name, without the service name.
     pub name: &'static str,
-    pub needed: Needed,
-    pub answered_by: AnsweredBy,
+    pub rule: AccessRule,
+    pub handled_by: HandledBy,
 }
 
 /// Read-only methods that are always audited, because they pass the caller's input to HAProxy and the template engine.
-const READING: [&str; 2] = ["CheckSpec", "PlanSpec"];
+const SPEC_EVALUATING: [&str; 2] = ["CheckSpec", "PlanSpec"];
 
 /// Methods that evaluate either the stored spec or one that the caller sends.
 const OPTIONAL_SPEC: [&str; 2] = ["GetRoute", "RenderSpec"];
@@ -265,7 +265,7 @@ impl Method {
 
     /// Returns whether allowed calls are audited. Denied calls always are.
     pub fn is_audited(self) -> bool {
-        self.needed.is_audited() || READING.contains(&self.name)
+        self.rule.is_audited() || SPEC_EVALUATING.contains(&self.name)
     }
 }
 
@@ -277,8 +277,8 @@ pub fn method(path: &str) -> Option<Method> {
     let (name, rule, handled_by) = *entry;
     Some(Method {
         name,
-        needed: rule,
-        answered_by: handled_by,
+        rule,
+        handled_by,
     })
 }
 
@@ -286,10 +286,10 @@ pub fn method(path: &str) -> Option<Method> {
 ///
 /// # Errors
 /// Returns [`Failure::Denied`], which names the required role.
-pub fn allow(caller: &Caller, method: Method) -> Result<(), Failure> {
+pub fn authorize(caller: &Caller, method: Method) -> Result<(), Failure> {
     let is_forwarded = caller.via.is_some();
     if method
-        .needed
+        .rule
         .allows(&caller.identity.principal, is_forwarded)
     {
         return Ok(());
@@ -297,15 +297,15 @@ pub fn allow(caller: &Caller, method: Method) -> Result<(), Failure> {
     Err(Failure::Denied {
         caller: caller.identity.principal.to_string(),
         method: method.name,
-        needed: method.needed.as_str(),
+        needed: method.rule.as_str(),
     })
 }
 
 /// Returns whether `caller` may apply a spec that they submit, or only preview it.
-pub fn standing(caller: &Caller) -> Standing {
+pub fn spec_permission(caller: &Caller) -> SpecPermission {
     match ADMIN.allows(&caller.identity.principal, caller.via.is_some()) {
-        true => Standing::MayApply,
-        false => Standing::MayLook,
+        true => SpecPermission::Apply,
+        false => SpecPermission::Preview,
     }
 }
 

@@ -2,14 +2,14 @@
 
 use std::collections::BTreeMap;
 
-use hafleet_identity::PersonName;
+use hafleet_identity::UserName;
 use hafleet_model::NodeId;
 use prost::Message as _;
 
 use super::*;
 
 /// Returns the sorted method names of each service, according to the descriptors.
-pub(crate) fn served() -> BTreeMap<String, Vec<String>> {
+pub(crate) fn served_methods() -> BTreeMap<String, Vec<String>> {
     let descriptors = [
         crate::v1::DESCRIPTORS,
         include_bytes!(concat!(env!("OUT_DIR"), "/peer.descriptors")),
@@ -34,9 +34,9 @@ pub(crate) fn served() -> BTreeMap<String, Vec<String>> {
 }
 
 /// Returns a node, followed by one user for each role.
-pub(crate) fn everybody() -> Vec<Principal> {
-    let user = |role| Principal::Person {
-        name: PersonName::new("ada").unwrap(),
+pub(crate) fn all_principals() -> Vec<Principal> {
+    let user = |role| Principal::User {
+        name: UserName::new("ada").unwrap(),
         role,
     };
     let mut principals = vec![Principal::Node(NodeId::new("lb1").unwrap())];
@@ -55,12 +55,12 @@ fn table_matches_service_descriptors() {
         methods.sort();
         table.insert(service.to_owned(), methods);
     }
-    assert_eq!(table, served());
+    assert_eq!(table, served_methods());
 }
 
 #[test]
 fn lookup_requires_exact_path() {
-    for (service, methods) in served() {
+    for (service, methods) in served_methods() {
         for name in methods {
             assert_eq!(method(&format!("/{service}/{name}")).unwrap().name, name);
         }
@@ -84,8 +84,8 @@ fn lookup_requires_exact_path() {
 #[test]
 fn sample_methods_allow_expected_callers() {
     let allowed_callers = |path: &str| {
-        let rule = method(path).unwrap().needed;
-        let allowed = everybody()
+        let rule = method(path).unwrap().rule;
+        let allowed = all_principals()
             .into_iter()
             .filter(|principal| rule.allows(principal, false));
         allowed.map(|principal| principal.to_string()).collect::<Vec<_>>()
@@ -125,7 +125,7 @@ fn only_spec_evaluation_is_always_audited_for_viewers() {
 /// The two exceptions grant nothing new, because a node already holds the key of the intermediate CA.
 #[test]
 fn nodes_cannot_make_changes_on_their_own_behalf() {
-    let node = &everybody()[0];
+    let node = &all_principals()[0];
     let mutating = ADMIN_METHODS.iter();
     let mutating =
         mutating.filter(|(_, rule, _)| rule.is_audited() && rule.allows(node, false));

@@ -17,7 +17,7 @@ pub trait Recorder: Send + Sync + 'static {
 
     /// Stores a record of a rejected, unauthenticated client at `remote`. It may be called thousands of times per
     /// second.
-    fn record_stranger(&self, remote: IpAddr, record: v1::AuditRecord);
+    fn record_unauthenticated(&self, remote: IpAddr, record: v1::AuditRecord);
 }
 
 /// The result of an audited call.
@@ -32,7 +32,7 @@ pub(crate) enum Outcome {
 
 impl Outcome {
     /// Reads the outcome from response headers. A failed call has no body, so its gRPC status is in the headers.
-    pub(crate) fn of(headers: &HeaderMap) -> Self {
+    pub(crate) fn from_headers(headers: &HeaderMap) -> Self {
         match Status::from_header_map(headers) {
             None => Self::Done,
             Some(status) if status.code() == Code::Ok => Self::Done,
@@ -46,7 +46,7 @@ impl Outcome {
 
 /// An audit record for a call that is still in progress.
 #[derive(Debug, Clone)]
-pub(crate) struct Attempt {
+pub(crate) struct PendingRecord {
     caller: String,
     address: String,
     via: String,
@@ -61,7 +61,7 @@ pub(crate) struct Attempt {
     pub(crate) trace_id: String,
 }
 
-impl Attempt {
+impl PendingRecord {
     /// Starts a record for a call by `caller` to the method at `path`.
     pub(crate) fn new(caller: &Caller, path: &str) -> Self {
         let method = path.strip_prefix("/hafleet.v1.Admin/").unwrap_or(path);
@@ -83,7 +83,7 @@ impl Attempt {
     }
 
     /// Starts a record for a call by an unauthenticated client at `remote`.
-    pub(crate) fn of_stranger(remote: SocketAddr, path: &str) -> Self {
+    pub(crate) fn unauthenticated(remote: SocketAddr, path: &str) -> Self {
         Self {
             caller: "nobody known".to_owned(),
             address: remote.to_string(),
@@ -96,7 +96,7 @@ impl Attempt {
         }
     }
 
-    pub(crate) fn ended(self, outcome: Outcome) -> v1::AuditRecord {
+    pub(crate) fn finish(self, outcome: Outcome) -> v1::AuditRecord {
         let (outcome, message) = match outcome {
             Outcome::Done => (Ended::Done, String::new()),
             Outcome::Denied(reason) => (Ended::Denied, reason),

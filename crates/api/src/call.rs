@@ -7,14 +7,14 @@ use hafleet_model::NodeId;
 use tonic::{Request, Response, Status};
 
 use crate::Failure;
-use crate::gate::Note;
+use crate::gate::AuditContext;
 
 /// The result of an RPC handler.
-pub type Answer<T> = Result<Response<T>, Status>;
+pub type RpcResult<T> = Result<Response<T>, Status>;
 
 /// The author and options of a write.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Intent {
+pub struct WriteIntent {
     /// The principal in the caller's certificate.
     pub author: String,
     /// The author's reason for the change.
@@ -22,24 +22,24 @@ pub struct Intent {
     /// Whether to write even without a quorum.
     pub force: bool,
     /// The time that the client spent preparing the request.
-    pub spent: Duration,
+    pub preparation_time: Duration,
 }
 
-impl Intent {
+impl WriteIntent {
     pub fn new(author: String, comment: String, force: bool) -> Self {
         Self {
             author,
             comment,
             force,
-            spent: Duration::ZERO,
+            preparation_time: Duration::ZERO,
         }
     }
 
     /// Sets the preparation time. A missing or invalid duration counts as zero.
-    pub fn after(self, elapsed: Option<pbjson_types::Duration>) -> Self {
+    pub fn with_preparation_time(self, elapsed: Option<pbjson_types::Duration>) -> Self {
         let elapsed = elapsed.and_then(|elapsed| elapsed.try_into().ok());
         Self {
-            spent: elapsed.unwrap_or_default(),
+            preparation_time: elapsed.unwrap_or_default(),
             ..self
         }
     }
@@ -71,13 +71,13 @@ pub fn author<T>(request: &Request<T>) -> Result<String, Status> {
 pub fn calling_node<T>(request: &Request<T>) -> Result<NodeId, Status> {
     match &caller(request)?.identity.principal {
         Principal::Node(node) => Ok(node.clone()),
-        Principal::Person { .. } => Err(Status::permission_denied("only nodes may call this method")),
+        Principal::User { .. } => Err(Status::permission_denied("only nodes may call this method")),
     }
 }
 
 /// Returns the context through which a handler adds details to the request's audit record.
-pub fn note<T>(request: &Request<T>) -> Note {
-    let context = request.extensions().get::<Note>();
+pub fn audit_context<T>(request: &Request<T>) -> AuditContext {
+    let context = request.extensions().get::<AuditContext>();
     context.cloned().unwrap_or_default()
 }
 
@@ -119,8 +119,8 @@ pub fn required<T: std::str::FromStr<Err: std::fmt::Display>>(
 ///
 /// # Errors
 /// As [`caller`].
-pub fn received<T>(request: Request<T>) -> Result<(Note, String, T), Status> {
-    Ok((note(&request), author(&request)?, request.into_inner()))
+pub fn received<T>(request: Request<T>) -> Result<(AuditContext, String, T), Status> {
+    Ok((audit_context(&request), author(&request)?, request.into_inner()))
 }
 
 /// Rejects a malformed `node_id`. The relay has already forwarded calls that name another node.

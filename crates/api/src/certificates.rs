@@ -2,7 +2,7 @@
 
 use std::fmt;
 
-use hafleet_identity::TrafficCertificate;
+use hafleet_identity::BundleCertificate;
 
 use crate::convert::timestamp;
 use crate::v1;
@@ -41,8 +41,8 @@ impl fmt::Debug for v1::PutCertificateIssuerRequest {
     }
 }
 
-impl From<&TrafficCertificate> for v1::TrafficCertificate {
-    fn from(certificate: &TrafficCertificate) -> Self {
+impl From<&BundleCertificate> for v1::TrafficCertificate {
+    fn from(certificate: &BundleCertificate) -> Self {
         Self {
             subject: certificate.subject.clone(),
             issuer: certificate.issuer.clone(),

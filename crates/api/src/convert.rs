@@ -5,10 +5,10 @@ use std::time::Duration;
 use hafleet_model::Header;
 use hafleet_model::overrides::Provenance;
 use hafleet_model::report::{
-    Answers, ApplyState, CertificateState, DataPlane, DataPlaneHealth, OwnConfiguration, Unanswered,
+    TrafficFailures, ApplyState, CertificateState, DataPlane, DataPlaneHealth, LocalConfiguration, ProxyFailures,
 };
 use hafleet_model::rollout::{Conclusion, Promotion, Verdict};
-use hafleet_model::spec::Finding;
+use hafleet_model::spec::Diagnostic;
 pub use hafleet_query::wire::timestamp;
 
 use crate::v1;
@@ -37,8 +37,8 @@ impl From<(Header, Provenance)> for v1::DismissedConflict {
     }
 }
 
-impl From<OwnConfiguration> for v1::OwnConfiguration {
-    fn from(configuration: OwnConfiguration) -> Self {
+impl From<LocalConfiguration> for v1::OwnConfiguration {
+    fn from(configuration: LocalConfiguration) -> Self {
         Self {
             author: configuration.author,
             comment: configuration.comment,
@@ -52,7 +52,7 @@ impl From<CertificateState> for v1::NodeCertificate {
     fn from(certificate: CertificateState) -> Self {
         let now_ms = jiff::Timestamp::now().as_millisecond();
         Self {
-            ending: certificate.is_ending(now_ms),
+            ending: certificate.is_expiring(now_ms),
             serial: certificate.serial,
             not_before: Some(timestamp(certificate.not_before_ms)),
             not_after: Some(timestamp(certificate.not_after_ms)),
@@ -137,8 +137,8 @@ impl From<Header> for v1::RevisionInfo {
     }
 }
 
-impl From<Finding> for v1::Finding {
-    fn from(finding: Finding) -> Self {
+impl From<Diagnostic> for v1::Finding {
+    fn from(finding: Diagnostic) -> Self {
         Self {
             path: finding.path,
             line: finding.line.unwrap_or_default(),
@@ -148,7 +148,7 @@ impl From<Finding> for v1::Finding {
     }
 }
 
-impl From<v1::Finding> for Finding {
+impl From<v1::Finding> for Diagnostic {
     fn from(finding: v1::Finding) -> Self {
         let non_zero = |number: u64| (number != 0).then_some(number);
         Self {
@@ -160,8 +160,8 @@ impl From<v1::Finding> for Finding {
     }
 }
 
-impl From<Answers> for v1::Answers {
-    fn from(answers: Answers) -> Self {
+impl From<TrafficFailures> for v1::Answers {
+    fn from(answers: TrafficFailures) -> Self {
         let watched = answers.watched.map(|revision| revision.to_string());
         Self {
             watched_revision: watched.unwrap_or_default(),
@@ -195,8 +195,8 @@ impl From<Promotion> for v1::Promotion {
     }
 }
 
-impl From<Unanswered> for v1::UnansweredRequests {
-    fn from(unanswered: Unanswered) -> Self {
+impl From<ProxyFailures> for v1::UnansweredRequests {
+    fn from(unanswered: ProxyFailures) -> Self {
         let change = unanswered.change.map(|revision| revision.to_string());
         Self {
             name: unanswered.name,

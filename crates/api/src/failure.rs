@@ -3,7 +3,7 @@
 use std::collections::HashMap;
 
 use hafleet_model::secrets::CertificateName;
-use hafleet_model::spec::{Finding, Findings, Network};
+use hafleet_model::spec::{Diagnostic, Diagnostics, Network};
 use hafleet_model::{NodeId, Revision};
 use tonic::{Code, Status};
 use tonic_types::{ErrorDetails, StatusExt as _};
@@ -15,7 +15,7 @@ const DOMAIN: &str = "hafleet";
 #[derive(Debug, Clone, thiserror::Error)]
 pub enum Failure {
     #[error("the spec is invalid")]
-    InvalidSpec(Findings),
+    InvalidSpec(Diagnostics),
     /// A request field other than the spec is invalid.
     #[error("{field}: {problem}")]
     InvalidArgument {
@@ -47,7 +47,7 @@ pub enum Failure {
     UnknownCertificate(CertificateName),
     /// No live node has an intermediate CA, or the requested node has none.
     #[error("{0}: create an intermediate CA with `hafleet pki issuer`, which requires the root CA's key")]
-    NoIssuer(String),
+    NoIntermediateCa(String),
     /// The listed live nodes run a version that does not support the request.
     #[error(
         "some agents run an older version that does not support this: upgrade {0} first"
@@ -118,7 +118,7 @@ pub enum Failure {
     #[error(
         "a rollout by {author} is in progress (wave {wave} of {waves}). See `hafleet rollout`, and use --wait to queue behind it or --replace to abort it"
     )]
-    RolloutUnderWay {
+    RolloutInProgress {
         author: String,
         /// The current wave, starting at 1.
         wave: usize,
@@ -129,9 +129,9 @@ pub enum Failure {
         "this fleet rolls out changes in waves, which your client does not support: install hafleet {} to apply",
         env!("CARGO_PKG_VERSION")
     )]
-    CannotFollow,
+    ClientLacksRollouts,
     #[error("this spec was rolled back: {0}; use --again to apply it anyway")]
-    TakenBack(String),
+    PreviouslyRolledBack(String),
     /// The spec would undo a revision that was written while the caller waited.
     #[error(
         "nothing was applied: this spec {0}, which was written while the command waited; merge that change into your file, or use --overwrite"
@@ -144,7 +144,7 @@ pub enum Failure {
     LastNode(NodeId),
     /// The expected revision is no longer current.
     #[error("the current revision is {}, not {expected}; review `hafleet spec diff {expected}` and \
-         apply again with --expect {}", words(*.current), words(*.current))]
+         apply again with --expect {}", revision_or_none(*.current), revision_or_none(*.current))]
     Conflict {
         expected: Revision,
         current: Option<Revision>,
@@ -154,9 +154,9 @@ pub enum Failure {
         "{live} of {known} known nodes are live, and a write needs {needed}; missing: {}; restore \
          nodes, or force the write with --force-without-majority; remove permanently lost nodes with \
          `hafleet node remove NODE --force-without-majority`",
-        named(missing)
+        format_missing(missing)
     )]
-    NoMajority {
+    NoQuorum {
         live: usize,
         known: usize,
         /// The size of a quorum.
@@ -176,7 +176,7 @@ pub enum Failure {
     Busy(String),
     /// Another agent rejected the forwarded call. Its message and details are passed through.
     #[error("{}", .0.message())]
-    Answered(Box<Status>),
+    Remote(Box<Status>),
     /// An internal error. The agent's log has the details.
     #[error("{0}")]
     Internal(String),
@@ -193,7 +193,7 @@ impl Failure {
     pub fn is_conflict(&self) -> bool {
         match self {
             Self::Conflict { .. } => true,
-            Self::Answered(status) => has_reason(status, reason::REVISION_CONFLICT),
+            Self::Remote(status) => has_reason(status, reason::REVISION_CONFLICT),
             _ => false,
         }
     }
@@ -205,15 +205,15 @@ fn has_reason(status: &Status, reason: &str) -> bool {
         .is_some_and(|info| info.reason == reason)
 }
 
-fn words(revision: Option<Revision>) -> String {
+fn revision_or_none(revision: Option<Revision>) -> String {
     revision.map_or_else(|| "none".to_owned(), |revision| revision.to_string())
 }
 
 /// The maximum number of missing nodes that a message lists by name.
-const MAX_NAMED: usize = 10;
+const MAX_LISTED_NODES: usize = 10;
 
-fn named(missing: &[String]) -> String {
-    hafleet_kit::abridged(missing, MAX_NAMED)
+fn format_missing(missing: &[String]) -> String {
+    hafleet_kit::abridged(missing, MAX_LISTED_NODES)
 }
 
 /// `ErrorInfo` reasons, by which clients distinguish errors with the same status code.
@@ -242,7 +242,7 @@ impl From<Failure> for Status {
         let code = match &failure {
             Failure::InvalidSpec(diagnostics) => {
                 for diagnostic in &diagnostics.0 {
-                    details.add_bad_request_violation(&diagnostic.path, positioned(diagnostic));
+                    details.add_bad_request_violation(&diagnostic.path, format_with_position(diagnostic));
                 }
                 Code::InvalidArgument
             }
@@ -257,7 +257,7 @@ impl From<Failure> for Status {
             | Failure::UnknownCertificate(_)
             | Failure::UnknownToken(_)
             | Failure::UnknownRevocations(_) => Code::NotFound,
-            Failure::NoIssuer(_)
+            Failure::NoIntermediateCa(_)
             | Failure::Outdated(_)
             | Failure::NoDashboard(_)
             | Failure::NotRenewable { .. }
@@ -265,11 +265,11 @@ impl From<Failure> for Status {
             | Failure::NoRollout
             | Failure::LocksOut { .. }
             | Failure::NoWaves
-            | Failure::CannotFollow
-            | Failure::TakenBack(_)
+            | Failure::ClientLacksRollouts
+            | Failure::PreviouslyRolledBack(_)
             | Failure::WouldUndo(_)
             | Failure::HasOwnConfiguration { .. } => Code::FailedPrecondition,
-            Failure::RolloutUnderWay { .. } => {
+            Failure::RolloutInProgress { .. } => {
                 let metadata = HashMap::<String, String>::new();
                 details.set_error_info(reason::ROLLOUT_UNDER_WAY, DOMAIN, metadata);
                 Code::FailedPrecondition
@@ -289,11 +289,11 @@ impl From<Failure> for Status {
                 Code::FailedPrecondition
             }
             Failure::Conflict { current, .. } => {
-                let metadata = HashMap::from([("current".to_owned(), words(*current))]);
+                let metadata = HashMap::from([("current".to_owned(), revision_or_none(*current))]);
                 details.set_error_info(reason::REVISION_CONFLICT, DOMAIN, metadata);
                 Code::Aborted
             }
-            Failure::NoMajority {
+            Failure::NoQuorum {
                 live,
                 known,
                 needed,
@@ -303,7 +303,7 @@ impl From<Failure> for Status {
                 let mut metadata: HashMap<_, _> = metadata
                     .map(|(key, n)| (key.to_owned(), n.to_string()))
                     .into();
-                metadata.insert("missing".to_owned(), named(missing));
+                metadata.insert("missing".to_owned(), format_missing(missing));
                 details.set_error_info(reason::NO_MAJORITY, DOMAIN, metadata);
                 Code::FailedPrecondition
             }
@@ -311,7 +311,7 @@ impl From<Failure> for Status {
                 details.set_error_info(reason::NO_LEADER, DOMAIN, HashMap::<String, String>::new());
                 Code::Unavailable
             }
-            Failure::Answered(status) => {
+            Failure::Remote(status) => {
                 return Self::with_details(
                     status.code(),
                     status.message(),
@@ -327,7 +327,7 @@ impl From<Failure> for Status {
 }
 
 /// Formats a diagnostic as `LINE:COLUMN: message`, omitting an unknown line or column.
-fn positioned(diagnostic: &Finding) -> String {
+fn format_with_position(diagnostic: &Diagnostic) -> String {
     match (diagnostic.line, diagnostic.column) {
         (Some(line), Some(column)) => format!("{line}:{column}: {}", diagnostic.message),
         (Some(line), None) => format!("{line}: {}", diagnostic.message),
@@ -336,7 +336,7 @@ fn positioned(diagnostic: &Finding) -> String {
 }
 
 /// Returns whether a spec was rejected because another rollout is in progress.
-pub fn is_rollout_under_way(status: &Status) -> bool {
+pub fn is_rollout_in_progress(status: &Status) -> bool {
     has_reason(status, reason::ROLLOUT_UNDER_WAY)
 }
 
@@ -359,12 +359,12 @@ pub fn newest_revision(status: &Status) -> Option<Revision> {
 }
 
 /// Extracts the diagnostics from the field violations in `status`, if it has any.
-pub fn findings(status: &Status) -> Vec<Finding> {
+pub fn diagnostics(status: &Status) -> Vec<Diagnostic> {
     let Some(bad_request) = status.get_details_bad_request() else {
         return Vec::new();
     };
     let parse = |violation: tonic_types::FieldViolation| {
-        let mut diagnostic = Finding::new(violation.field, violation.description);
+        let mut diagnostic = Diagnostic::new(violation.field, violation.description);
         let parts: Vec<_> = diagnostic.message.splitn(3, ':').map(str::to_owned).collect();
         if let [line, column, message] = parts.as_slice()
             && let (Ok(line), Ok(column)) = (line.parse(), column.parse())
@@ -384,21 +384,21 @@ mod tests {
     #[test]
     fn diagnostics_round_trip_through_status() {
         let sent = vec![
-            Finding {
+            Diagnostic {
                 line: Some(12),
                 column: Some(3),
-                ..Finding::new("frontends[0].name", "no: use a-z")
+                ..Diagnostic::new("frontends[0].name", "no: use a-z")
             },
-            Finding::new("", "9 lives: none left"),
+            Diagnostic::new("", "9 lives: none left"),
         ];
-        let status = Status::from(Failure::InvalidSpec(Findings(sent.clone())));
+        let status = Status::from(Failure::InvalidSpec(Diagnostics(sent.clone())));
         assert_eq!(status.code(), Code::InvalidArgument);
-        assert_eq!(findings(&status), sent);
+        assert_eq!(diagnostics(&status), sent);
     }
 
     #[test]
     fn no_quorum_status_has_reason_and_metadata() {
-        let status = Status::from(Failure::NoMajority {
+        let status = Status::from(Failure::NoQuorum {
             live: 1,
             known: 3,
             needed: 2,

@@ -22,8 +22,8 @@ use tower::{Layer, Service};
 
 use crate::Failure;
 use crate::access::{self, Method};
-use crate::audit::{Attempt, MAX_SUBJECT_LEN, Outcome, Recorder};
-use crate::vouching::{self, CALLER_ADDRESS, ON_BEHALF_OF, ON_BEHALF_OF_BIN};
+use crate::audit::{PendingRecord, MAX_SUBJECT_LEN, Outcome, Recorder};
+use crate::delegation::{self, CALLER_ADDRESS, ON_BEHALF_OF, ON_BEHALF_OF_BIN};
 
 /// The authorization and audit layer for a tonic server.
 #[derive(Clone)]
@@ -43,7 +43,7 @@ impl Gate {
     }
 
     /// Returns the effective caller: the TLS peer, or the user on whose behalf a node forwards the call.
-    fn caller(&self, peer: Caller, headers: &HeaderMap) -> Result<Caller, Status> {
+    fn effective_caller(&self, peer: Caller, headers: &HeaderMap) -> Result<Caller, Status> {
         let Principal::Node(node) = &peer.identity.principal else {
             return Ok(peer);
         };
@@ -58,7 +58,7 @@ impl Gate {
             Status::invalid_argument(format!("cannot decode {ON_BEHALF_OF_BIN}"))
         })?;
         let certificate = CertificateDer::from(certificate.to_vec());
-        let identity = self.credentials.vouch_for_person(&certificate);
+        let identity = self.credentials.verify_user_certificate(&certificate);
         let identity = identity.map_err(|rejection| {
             Status::permission_denied(format!(
                 "node {node} forwarded a call with an invalid user certificate: {rejection}; {}",
@@ -70,7 +70,7 @@ impl Gate {
         let remote = reported_address.unwrap_or(peer.remote);
         Ok(Caller {
             via: Some(node.clone()),
-            ..Caller::vouched(identity, certificate, remote)
+            ..Caller::delegated(identity, certificate, remote)
         })
     }
 
@@ -82,11 +82,11 @@ impl Gate {
     ///
     /// # Errors
     /// Fails if `caller` may not call `method`.
-    pub fn admit_to(&self, caller: &Caller, method: Method) -> Result<(), Failure> {
-        access::allow(caller, method).inspect_err(|failure| {
+    pub fn authorize(&self, caller: &Caller, method: Method) -> Result<(), Failure> {
+        access::authorize(caller, method).inspect_err(|failure| {
             let denied = Outcome::Denied(failure.to_string());
-            let record = Attempt::new(caller, method.name);
-            self.recorder.record(record.ended(denied));
+            let record = PendingRecord::new(caller, method.name);
+            self.recorder.record(record.finish(denied));
         })
     }
 
@@ -94,15 +94,15 @@ impl Gate {
     ///
     /// # Errors
     /// Returns the error of `work`.
-    pub async fn note<T>(
+    pub async fn run_audited<T>(
         &self,
         caller: Caller,
         method: Method,
-        audit: &Note,
+        audit: &AuditContext,
         work: impl Future<Output = Result<T, Failure>>,
     ) -> Result<T, Failure> {
-        let mut record = Attempt::new(&caller, method.name);
-        let result = vouching::for_caller(caller, work).await;
+        let mut record = PendingRecord::new(&caller, method.name);
+        let result = delegation::on_behalf_of(caller, work).await;
         if method.is_audited() {
             let details = audit.0.lock().clone();
             record.user = details.user;
@@ -114,22 +114,22 @@ impl Gate {
                 Err(failure @ Failure::Denied { .. }) => Outcome::Denied(failure.to_string()),
                 Err(failure) => Outcome::Failed(failure.to_string()),
             };
-            self.recorder.record(record.ended(outcome));
+            self.recorder.record(record.finish(outcome));
         }
         result
     }
 
     /// Audits the rejection of an unauthenticated client at `remote`. The recorder may drop records under load.
-    pub fn turned_away(&self, remote: SocketAddr, path: &str, reason: &str) {
-        let pending = Attempt::of_stranger(remote, path);
-        let record = pending.ended(Outcome::Denied(reason.to_owned()));
-        self.recorder.record_stranger(remote.ip(), record);
+    pub fn record_rejection(&self, remote: SocketAddr, path: &str, reason: &str) {
+        let pending = PendingRecord::unauthenticated(remote, path);
+        let record = pending.finish(Outcome::Denied(reason.to_owned()));
+        self.recorder.record_unauthenticated(remote.ip(), record);
     }
 
-    fn admit(&self, path: &str, caller: &Caller) -> Result<Method, Status> {
+    fn authorize_path(&self, path: &str, caller: &Caller) -> Result<Method, Status> {
         let method = access::method(path)
             .ok_or_else(|| Status::unimplemented(format!("this agent does not implement {path}")))?;
-        access::allow(caller, method)?;
+        access::authorize(caller, method)?;
         Ok(method)
     }
 }
@@ -147,7 +147,7 @@ impl<S> Layer<S> for Gate {
 
 /// Returns a specific error if an older agent forwarded the call with only the user's name, which cannot be verified,
 /// and no certificate.
-fn of_an_earlier_version(caller: &Caller, headers: &HeaderMap) -> Option<Status> {
+fn legacy_forwarding_error(caller: &Caller, headers: &HeaderMap) -> Option<Status> {
     let node = caller.identity.node_id()?;
     headers.get(ON_BEHALF_OF)?;
     Some(Status::permission_denied(format!(
@@ -165,77 +165,77 @@ pub struct Gated<S> {
 
 /// A request extension that marks the request as authorized by the [`Gate`].
 #[derive(Debug, Clone, Copy)]
-pub(crate) struct Admitted;
+pub(crate) struct Authorized;
 
 /// A request extension through which a handler adds details to the call's audit record.
 #[derive(Debug, Clone, Default)]
-pub struct Note(Arc<Mutex<Noted>>);
+pub struct AuditContext(Arc<Mutex<AuditDetails>>);
 
 #[derive(Debug, Clone, Default)]
-struct Noted {
+struct AuditDetails {
     user: String,
     subject: String,
     revision: String,
     trace_id: String,
 }
 
-impl Note {
+impl AuditContext {
     /// Writes the details into the response headers, so that the forwarding agent can audit them too.
-    fn put(&self, headers: &mut HeaderMap) {
-        let Noted {
+    fn write_to_headers(&self, headers: &mut HeaderMap) {
+        let AuditDetails {
             subject,
             revision,
             trace_id,
             ..
         } = self.0.lock().clone();
         let mut metadata = MetadataMap::new();
-        for (key, text) in [(SUBJECT, subject), (REVISION, revision), (TRACE, trace_id)] {
+        for (key, text) in [(SUBJECT_HEADER, subject), (REVISION_HEADER, revision), (TRACE_HEADER, trace_id)] {
             metadata.insert_bin(key, BinaryMetadataValue::from_bytes(text.as_bytes()));
         }
         headers.extend(metadata.into_headers());
     }
 
     /// Moves the details out of the headers of another agent's response into this context.
-    pub(crate) fn take(&self, headers: &mut HeaderMap) {
+    pub(crate) fn take_from_headers(&self, headers: &mut HeaderMap) {
         let metadata = MetadataMap::from_headers(headers.clone());
         let text = |key: &str| {
             let value = metadata.get_bin(key)?.to_bytes().ok()?;
             String::from_utf8(value.to_vec()).ok()
         };
         let mut details = self.0.lock();
-        if let Some(subject) = text(SUBJECT) {
+        if let Some(subject) = text(SUBJECT_HEADER) {
             details.subject = subject;
         }
-        if let Some(revision) = text(REVISION) {
+        if let Some(revision) = text(REVISION_HEADER) {
             details.revision = revision;
         }
-        if let Some(trace_id) = text(TRACE) {
+        if let Some(trace_id) = text(TRACE_HEADER) {
             details.trace_id = trace_id;
         }
-        headers.remove(SUBJECT);
-        headers.remove(REVISION);
-        headers.remove(TRACE);
+        headers.remove(SUBJECT_HEADER);
+        headers.remove(REVISION_HEADER);
+        headers.remove(TRACE_HEADER);
     }
 
     /// Records the local Unix user on whose behalf a call without a key is made.
-    pub fn asked_by(&self, user: impl Into<String>) {
+    pub fn set_user(&self, user: impl Into<String>) {
         self.0.lock().user = user.into();
     }
 
     /// Records the subject of a call, such as a node's name. It is truncated, because relayed calls return it in a header.
-    pub fn about(&self, subject: impl Into<String>) {
+    pub fn set_subject(&self, subject: impl Into<String>) {
         self.0.lock().subject = subject.into().chars().take(MAX_SUBJECT_LEN).collect();
     }
 
     /// Records the revision that the call created, if any.
-    pub fn made(&self, revision: Option<hafleet_model::Revision>) {
+    pub fn set_revision(&self, revision: Option<hafleet_model::Revision>) {
         if let Some(revision) = revision {
             self.0.lock().revision = revision.to_string();
         }
     }
 
     /// Records the trace ID of that revision.
-    pub fn traced(&self, trace_id: String) {
+    pub fn set_trace_id(&self, trace_id: String) {
         self.0.lock().trace_id = trace_id;
     }
 
@@ -246,11 +246,11 @@ impl Note {
 }
 
 /// Response headers that carry audit details back to the forwarding agent.
-const SUBJECT: &str = "hafleet-subject-bin";
-const REVISION: &str = "hafleet-revision-bin";
-const TRACE: &str = "hafleet-trace-bin";
+const SUBJECT_HEADER: &str = "hafleet-subject-bin";
+const REVISION_HEADER: &str = "hafleet-revision-bin";
+const TRACE_HEADER: &str = "hafleet-trace-bin";
 
-pub(crate) type Answering<E> = Pin<Box<dyn Future<Output = Result<Response<Body>, E>> + Send>>;
+pub(crate) type ResponseFuture<E> = Pin<Box<dyn Future<Output = Result<Response<Body>, E>> + Send>>;
 
 impl<S> Service<Request<Body>> for Gated<S>
 where
@@ -260,7 +260,7 @@ where
 {
     type Response = Response<Body>;
     type Error = S::Error;
-    type Future = Answering<S::Error>;
+    type Future = ResponseFuture<S::Error>;
 
     fn poll_ready(&mut self, context: &mut Context<'_>) -> Poll<Result<(), S::Error>> {
         self.inner.poll_ready(context)
@@ -277,40 +277,40 @@ where
         };
         let recorder = Arc::clone(&self.gate.recorder);
         let path = request.uri().path().to_owned();
-        let new_record = |caller: &Caller| Attempt::new(caller, &path);
-        let caller = match self.gate.caller(peer.clone(), request.headers()) {
+        let new_record = |caller: &Caller| PendingRecord::new(caller, &path);
+        let caller = match self.gate.effective_caller(peer.clone(), request.headers()) {
             Ok(caller) => caller,
             Err(status) => {
                 let denied = Outcome::Denied(status.message().to_owned());
-                recorder.record(new_record(&peer).ended(denied));
+                recorder.record(new_record(&peer).finish(denied));
                 return reject(status);
             }
         };
-        let method = match self.gate.admit(&path, &caller) {
+        let method = match self.gate.authorize_path(&path, &caller) {
             Ok(method) => method,
             Err(status) => {
-                let legacy_error = of_an_earlier_version(&caller, request.headers());
+                let legacy_error = legacy_forwarding_error(&caller, request.headers());
                 let status = legacy_error.unwrap_or(status);
                 let denied = Outcome::Denied(status.message().to_owned());
-                recorder.record(new_record(&caller).ended(denied));
+                recorder.record(new_record(&caller).finish(denied));
                 return reject(status);
             }
         };
         let may_be_audited = method.is_audited() || method.is_audited_with_subject();
         let record = may_be_audited.then(|| new_record(&caller));
-        let audit = Note::default();
+        let audit = AuditContext::default();
         let extensions = request.extensions_mut();
         extensions.insert(caller.clone());
         extensions.insert(audit.clone());
-        extensions.insert(Admitted);
+        extensions.insert(Authorized);
         // Call the instance that `poll_ready` was invoked on, and leave a clone in its place.
         let replacement = self.inner.clone();
         let mut inner = std::mem::replace(&mut self.inner, replacement);
         Box::pin(async move {
             let is_forwarded = caller.via.is_some();
-            let mut response = vouching::for_caller(caller, inner.call(request)).await;
+            let mut response = delegation::on_behalf_of(caller, inner.call(request)).await;
             if let (true, Ok(response)) = (is_forwarded, &mut response) {
-                audit.put(response.headers_mut());
+                audit.write_to_headers(response.headers_mut());
             }
             let record =
                 record.filter(|_| method.is_audited() || !audit.0.lock().subject.is_empty());
@@ -319,7 +319,7 @@ where
                 record.subject = details.subject;
                 record.revision = details.revision;
                 record.trace_id = details.trace_id;
-                recorder.record(record.ended(Outcome::of(response.headers())));
+                recorder.record(record.finish(Outcome::from_headers(response.headers())));
             }
             response
         })

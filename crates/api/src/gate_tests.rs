@@ -3,35 +3,35 @@
 use std::convert::Infallible;
 use std::time::{Duration, SystemTime};
 
-use hafleet_identity::{Authority, Identity, IdentityFiles, IssueRequest, PersonName, Role};
+use hafleet_identity::{RootCa, Identity, IdentityFiles, IssueRequest, UserName, Role};
 use hafleet_model::{FleetName, NodeId};
 use rustls_pki_types::pem::PemObject as _;
 use tonic::Code;
 use tonic::metadata::BinaryMetadataValue;
 
 use super::*;
-use crate::access::tests::{everybody, served};
+use crate::access::tests::{all_principals, served_methods};
 use crate::v1;
 use crate::v1::audit_record;
 
 #[derive(Default)]
-struct Records(Mutex<Vec<v1::AuditRecord>>);
+struct MemoryRecorder(Mutex<Vec<v1::AuditRecord>>);
 
-impl Recorder for Records {
+impl Recorder for MemoryRecorder {
     fn record(&self, record: v1::AuditRecord) {
         self.0.lock().push(record);
     }
 
-    fn record_stranger(&self, _: std::net::IpAddr, record: v1::AuditRecord) {
+    fn record_unauthenticated(&self, _: std::net::IpAddr, record: v1::AuditRecord) {
         self.record(record);
     }
 }
 
 /// A service that accepts every call and records its caller.
 #[derive(Clone)]
-struct Obliging(Arc<Mutex<Vec<Caller>>>);
+struct MockService(Arc<Mutex<Vec<Caller>>>);
 
-impl Service<Request<Body>> for Obliging {
+impl Service<Request<Body>> for MockService {
     type Response = Response<Body>;
     type Error = Infallible;
     type Future = std::future::Ready<Result<Response<Body>, Infallible>>;
@@ -41,27 +41,27 @@ impl Service<Request<Body>> for Obliging {
     }
 
     fn call(&mut self, request: Request<Body>) -> Self::Future {
-        assert!(request.extensions().get::<Admitted>().is_some());
+        assert!(request.extensions().get::<Authorized>().is_some());
         let caller = request.extensions().get::<Caller>().unwrap();
         self.0.lock().push(caller.clone());
         std::future::ready(Ok(Response::new(Body::empty())))
     }
 }
 
-struct Scene {
-    authority: Authority,
+struct Fixture {
+    root_ca: RootCa,
     credentials: Arc<Credentials>,
-    records: Arc<Records>,
-    seen: Arc<Mutex<Vec<Caller>>>,
-    gated: Gated<Obliging>,
+    records: Arc<MemoryRecorder>,
+    callers: Arc<Mutex<Vec<Caller>>>,
+    gated: Gated<MockService>,
 }
 
-fn authority(fleet: &str) -> Authority {
-    Authority::create(FleetName::new(fleet).unwrap()).unwrap()
+fn root_ca(fleet: &str) -> RootCa {
+    RootCa::create(FleetName::new(fleet).unwrap()).unwrap()
 }
 
 fn certificate(
-    root_ca: &Authority,
+    root_ca: &RootCa,
     principal: &Principal,
     now: SystemTime,
 ) -> CertificateDer<'static> {
@@ -74,14 +74,14 @@ fn lb1() -> Principal {
     Principal::Node(NodeId::new("lb1").unwrap())
 }
 
-fn person(name: &str, role: Role) -> Principal {
-    let name = PersonName::new(name).unwrap();
-    Principal::Person { name, role }
+fn user(name: &str, role: Role) -> Principal {
+    let name = UserName::new(name).unwrap();
+    Principal::User { name, role }
 }
 
-impl Scene {
+impl Fixture {
     fn new() -> Self {
-        let root_ca = authority("shop");
+        let root_ca = root_ca("shop");
         let issued = root_ca.issue(&IssueRequest::new(lb1())).unwrap();
         let pem = [
             root_ca.certificate_pem(),
@@ -94,14 +94,14 @@ impl Scene {
             SystemTime::now(),
         );
         let credentials = Arc::new(credentials.unwrap());
-        let (records, callers) = (Arc::new(Records::default()), Arc::default());
+        let (records, callers) = (Arc::new(MemoryRecorder::default()), Arc::default());
         let gate = Gate::new(Arc::clone(&credentials), Arc::clone(&records) as _);
         Self {
-            authority: root_ca,
+            root_ca,
             credentials,
             records,
-            gated: gate.layer(Obliging(Arc::clone(&callers))),
-            seen: callers,
+            gated: gate.layer(MockService(Arc::clone(&callers))),
+            callers,
         }
     }
 
@@ -113,7 +113,7 @@ impl Scene {
             },
             remote: ([10, 0, 0, 9], 4711).into(),
             addresses: Vec::new(),
-            certificate: Arc::new(certificate(&self.authority, principal, SystemTime::now())),
+            certificate: Arc::new(certificate(&self.root_ca, principal, SystemTime::now())),
             via: None,
         }
     }
@@ -146,23 +146,23 @@ impl Scene {
 
 #[tokio::test]
 async fn gate_enforces_access_table_for_all_callers() {
-    let fixture = Scene::new();
+    let fixture = Fixture::new();
     let node = fixture.caller(&lb1());
     let mut checked = 0;
-    for (service, methods) in served() {
+    for (service, methods) in served_methods() {
         for name in methods {
             let path = format!("/{service}/{name}");
-            let rule = access::method(&path).unwrap().needed;
+            let rule = access::method(&path).unwrap().rule;
             assert_eq!(fixture.call(&path, None, None).await, Code::Unauthenticated);
-            for principal in everybody() {
+            for principal in all_principals() {
                 let expected = match (rule, &principal) {
-                    (access::Needed::Anyone, _) => Code::Ok,
-                    (access::Needed::Node | access::Needed::NodeOr(_), Principal::Node(_)) => {
+                    (access::AccessRule::Anyone, _) => Code::Ok,
+                    (access::AccessRule::Node | access::AccessRule::NodeOrRole(_), Principal::Node(_)) => {
                         Code::Ok
                     }
                     (
-                        access::Needed::Role(min_role) | access::Needed::NodeOr(min_role),
-                        Principal::Person { role, .. },
+                        access::AccessRule::Role(min_role) | access::AccessRule::NodeOrRole(min_role),
+                        Principal::User { role, .. },
                     ) if *role >= min_role => Code::Ok,
                     _ => Code::PermissionDenied,
                 };
@@ -170,10 +170,10 @@ async fn gate_enforces_access_table_for_all_callers() {
                 let certificate = Arc::clone(&caller.certificate);
                 let direct = fixture.call(&path, Some(caller), None).await;
                 assert_eq!(direct, expected, "{principal} {path}");
-                if let Principal::Person { role, .. } = principal {
+                if let Principal::User { role, .. } = principal {
                     // These methods are allowed only when a node calls on behalf of a user.
                     let expected = match rule {
-                        access::Needed::NodeFor(min_role) if role >= min_role => Code::Ok,
+                        access::AccessRule::NodeOnBehalfOf(min_role) if role >= min_role => Code::Ok,
                         _ => expected,
                     };
                     let forwarded = fixture.call(&path, Some(node.clone()), Some(&certificate)).await;
@@ -190,8 +190,8 @@ async fn gate_enforces_access_table_for_all_callers() {
 
 #[tokio::test]
 async fn forwarded_call_is_attributed_to_user_via_node() {
-    let fixture = Scene::new();
-    let ada = person("ada", Role::Admin);
+    let fixture = Fixture::new();
+    let ada = user("ada", Role::Admin);
     let certificate = fixture.caller(&ada).certificate;
     let code = fixture
         .call(
@@ -201,7 +201,7 @@ async fn forwarded_call_is_attributed_to_user_via_node() {
         )
         .await;
     assert_eq!(code, Code::Ok);
-    let caller = fixture.seen.lock().last().unwrap().clone();
+    let caller = fixture.callers.lock().last().unwrap().clone();
     assert_eq!(caller.identity.principal, ada);
     assert_eq!(caller.via, Some(NodeId::new("lb1").unwrap()));
     let record = fixture.last_record();
@@ -219,7 +219,7 @@ async fn forwarded_call_is_attributed_to_user_via_node() {
 
 #[tokio::test]
 async fn legacy_forwarding_is_denied_with_upgrade_hint() {
-    let fixture = Scene::new();
+    let fixture = Fixture::new();
     let call = async |path: &str| {
         let mut request = Request::builder()
             .uri(path)
@@ -244,9 +244,9 @@ async fn legacy_forwarding_is_denied_with_upgrade_hint() {
 
 #[tokio::test]
 async fn user_cannot_act_on_behalf_of_another_user() {
-    let fixture = Scene::new();
-    let admin_certificate = fixture.caller(&person("ada", Role::Admin)).certificate;
-    let eve = fixture.caller(&person("eve", Role::Viewer));
+    let fixture = Fixture::new();
+    let admin_certificate = fixture.caller(&user("ada", Role::Admin)).certificate;
+    let eve = fixture.caller(&user("eve", Role::Viewer));
     let code = fixture
         .call("/hafleet.v1.Admin/ApplySpec", Some(eve), Some(&admin_certificate))
         .await;
@@ -259,29 +259,29 @@ async fn user_cannot_act_on_behalf_of_another_user() {
 
 #[tokio::test]
 async fn forwarded_call_needs_valid_user_certificate() {
-    let fixture = Scene::new();
-    let (ada, now) = (person("ada", Role::Admin), SystemTime::now());
+    let fixture = Fixture::new();
+    let (ada, now) = (user("ada", Role::Admin), SystemTime::now());
     let years_ago = now - Duration::from_secs(800 * 24 * 3600);
-    let valid = certificate(&fixture.authority, &ada, now);
+    let valid = certificate(&fixture.root_ca, &ada, now);
     let issued = fixture
-        .authority
+        .root_ca
         .issue(&IssueRequest::new(ada.clone()))
         .unwrap();
-    let description = hafleet_identity::certificate::describe(&issued.certificate_pem).unwrap();
+    let description = hafleet_identity::certificate::parse_pem(&issued.certificate_pem).unwrap();
     let list = fixture
-        .authority
+        .root_ca
         .revoke(None, &vec![description.serial].into(), now)
         .unwrap();
-    assert!(fixture.credentials.revoke(list.as_bytes()).unwrap());
+    assert!(fixture.credentials.add_crl(list.as_bytes()).unwrap());
     let revoked = CertificateDer::from_pem_slice(issued.certificate_pem.as_bytes()).unwrap();
     let invalid = [
         (
             "another root CA",
-            certificate(&authority("shop"), &ada, now),
+            certificate(&root_ca("shop"), &ada, now),
         ),
-        ("another fleet", certificate(&authority("other"), &ada, now)),
-        ("expired", certificate(&fixture.authority, &ada, years_ago)),
-        ("a node", certificate(&fixture.authority, &lb1(), now)),
+        ("another fleet", certificate(&root_ca("other"), &ada, now)),
+        ("expired", certificate(&fixture.root_ca, &ada, years_ago)),
+        ("a node", certificate(&fixture.root_ca, &lb1(), now)),
         ("revoked", revoked),
         ("malformed", CertificateDer::from(vec![1, 2, 3])),
         ("empty", CertificateDer::from(Vec::new())),
@@ -296,7 +296,7 @@ async fn forwarded_call_needs_valid_user_certificate() {
         assert_eq!(record.outcome(), audit_record::Outcome::Denied, "{case}");
         assert_eq!(record.caller, "node lb1", "{case}");
     }
-    assert!(fixture.seen.lock().is_empty());
+    assert!(fixture.callers.lock().is_empty());
     let node = fixture.caller(&lb1());
     let code = fixture
         .call("/hafleet.v1.Admin/GetStatus", Some(node), Some(&valid))
@@ -310,8 +310,8 @@ async fn forwarded_call_needs_valid_user_certificate() {
 
 #[tokio::test]
 async fn read_only_calls_are_audited_only_when_denied() {
-    let fixture = Scene::new();
-    let viewer = fixture.caller(&person("vic", Role::Viewer));
+    let fixture = Fixture::new();
+    let viewer = fixture.caller(&user("vic", Role::Viewer));
     fixture
         .call("/hafleet.v1.Admin/GetStatus", Some(viewer.clone()), None)
         .await;
@@ -326,12 +326,12 @@ async fn read_only_calls_are_audited_only_when_denied() {
 
 #[tokio::test]
 async fn forwarded_request_carries_caller_certificate() {
-    let fixture = Scene::new();
-    let ada = fixture.caller(&person("ada", Role::Admin));
+    let fixture = Fixture::new();
+    let ada = fixture.caller(&user("ada", Role::Admin));
     let certificate = Arc::clone(&ada.certificate);
-    let request = vouching::for_caller(ada, async {
+    let request = delegation::on_behalf_of(ada, async {
         let mut request = tonic::Request::new(());
-        vouching::vouch(&mut request);
+        delegation::attach_caller(&mut request);
         request
     });
     let metadata = request.await.into_parts().0;
@@ -344,6 +344,6 @@ async fn forwarded_request_carries_caller_certificate() {
     assert_eq!(metadata.get(CALLER_ADDRESS).unwrap(), "10.0.0.9:4711");
 
     let mut request = tonic::Request::new(());
-    vouching::vouch(&mut request);
+    delegation::attach_caller(&mut request);
     assert!(request.metadata().is_empty(), "there is no caller outside the scope");
 }

@@ -1,4 +1,4 @@
-//! A small HTTP/1.1 server for clients that do not use gRPC. It serves the connections that [`Visitors`] accepts.
+//! A small HTTP/1.1 server for clients that do not use gRPC. It serves the connections that [`HttpIncoming`] accepts.
 
 use std::net::IpAddr;
 use std::time::Duration;
@@ -7,7 +7,7 @@ use axum::Router;
 use axum::extract::Extension;
 use axum::middleware::map_response;
 use axum::response::Response;
-use hafleet_identity::{VisitorStream, Visitors};
+use hafleet_identity::{HttpStream, HttpIncoming};
 use http::uri::Authority;
 use http::{HeaderMap, HeaderValue, StatusCode, header};
 use hyper::server::conn::http1;
@@ -16,12 +16,12 @@ use hyper_util::service::TowerToHyperService;
 use tokio_util::sync::CancellationToken;
 
 /// The timeout for reading a request's headers, which also limits the idle time of a connection.
-const HEAD_DEADLINE: Duration = Duration::from_secs(30);
-const MAX_HEAD_LEN: usize = 16 * 1024;
+const HEADER_READ_TIMEOUT: Duration = Duration::from_secs(30);
+const MAX_HEADER_BYTES: usize = 16 * 1024;
 
-/// Serves `router` until `stop` is cancelled. Handlers can extract the client as an `Extension<Visitor>`.
-pub async fn serve(mut listener: Visitors, router: Router, stop: CancellationToken) {
-    let router = router.layer(map_response(end_after_refusal));
+/// Serves `router` until `stop` is cancelled. Handlers can extract the client as an `Extension<HttpPeer>`.
+pub async fn serve(mut listener: HttpIncoming, router: Router, stop: CancellationToken) {
+    let router = router.layer(map_response(close_on_auth_failure));
     loop {
         let stream = tokio::select! {
             stream = listener.next() => stream,
@@ -34,7 +34,7 @@ pub async fn serve(mut listener: Visitors, router: Router, stop: CancellationTok
         let stop = stop.clone();
         tokio::spawn(async move {
             tokio::select! {
-                () = converse(stream, router) => {}
+                () = serve_connection(stream, router) => {}
                 () = stop.cancelled() => {}
             }
         });
@@ -45,7 +45,7 @@ pub async fn serve(mut listener: Visitors, router: Router, stop: CancellationTok
 ///
 /// Each retry then needs a new connection, and connections are rate-limited per address. The agent port has the same
 /// limit, but rejects such clients during the TLS handshake.
-async fn end_after_refusal(mut response: Response) -> Response {
+async fn close_on_auth_failure(mut response: Response) -> Response {
     if [StatusCode::UNAUTHORIZED, StatusCode::FORBIDDEN].contains(&response.status()) {
         let close = HeaderValue::from_static("close");
         response.headers_mut().insert(header::CONNECTION, close);
@@ -53,14 +53,14 @@ async fn end_after_refusal(mut response: Response) -> Response {
     response
 }
 
-async fn converse(stream: VisitorStream, router: Router) {
+async fn serve_connection(stream: HttpStream, router: Router) {
     let client = stream.peer().clone();
     let remote = client.remote;
     let service = TowerToHyperService::new(router.layer(Extension(client)));
     let connection = http1::Builder::new()
         .timer(TokioTimer::new())
-        .header_read_timeout(HEAD_DEADLINE)
-        .max_buf_size(MAX_HEAD_LEN)
+        .header_read_timeout(HEADER_READ_TIMEOUT)
+        .max_buf_size(MAX_HEADER_BYTES)
         .serve_connection(TokioIo::new(stream), service);
     if let Err(error) = connection.await {
         tracing::debug!(%remote, %error, "HTTP connection failed");

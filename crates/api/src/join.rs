@@ -7,7 +7,7 @@ use tonic::transport::Channel;
 
 const MAX_REQUEST_BYTES: usize = 64 * 1024;
 /// Leaves room for the revocation list of each CA.
-const MAX_ANSWER_BYTES: usize = 3 * MAX_LIST_LEN;
+const MAX_RESPONSE_BYTES: usize = 3 * MAX_LIST_LEN;
 
 /// The generated messages, client and server.
 #[allow(
@@ -22,7 +22,7 @@ pub mod v1 {
 }
 
 pub fn client(channel: Channel) -> v1::join_client::JoinClient<Channel> {
-    v1::join_client::JoinClient::new(channel).max_decoding_message_size(MAX_ANSWER_BYTES)
+    v1::join_client::JoinClient::new(channel).max_decoding_message_size(MAX_RESPONSE_BYTES)
 }
 
 pub fn server<S: v1::join_server::Join>(service: S) -> v1::join_server::JoinServer<S> {

@@ -31,7 +31,7 @@ pub mod overrides;
 pub mod query;
 pub mod relay;
 pub mod service;
-pub mod vouching;
+pub mod delegation;
 
 pub use failure::Failure;
 pub use gate::{Gate, Gated};

@@ -5,12 +5,12 @@ use std::time::Duration;
 use hafleet_model::overrides::{AdminState, Provenance, ServerPath};
 use hafleet_model::{DocumentKind, NodeId, Revision};
 
-use crate::call::{Intent, optional, required};
+use crate::call::{WriteIntent, optional, required};
 use crate::convert::timestamp;
 use crate::{Failure, v1};
 
 /// The maximum duration of a timed override. To last longer, an override must have no expiry.
-const LONGEST: Duration = Duration::from_secs(366 * 86_400);
+const MAX_DURATION: Duration = Duration::from_secs(366 * 86_400);
 /// HAProxy's maximum server weight (Configuration Manual, section 5.2, `weight`).
 const MAX_WEIGHT: u32 = 256;
 
@@ -18,7 +18,7 @@ const MAX_WEIGHT: u32 = 256;
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct OverrideWrite {
     pub change: OverrideChange,
-    pub intent: Intent,
+    pub intent: WriteIntent,
 }
 
 /// A change to the overrides. An override without a duration lasts until it is reverted.
@@ -27,7 +27,7 @@ pub enum OverrideChange {
     /// Removes the node from DNS.
     Drain {
         node: NodeId,
-        lasting: Option<Duration>,
+        duration: Option<Duration>,
     },
     /// Returns a drained node to service.
     Undrain {
@@ -37,14 +37,14 @@ pub enum OverrideChange {
     State {
         server: ServerPath,
         state: AdminState,
-        lasting: Option<Duration>,
+        duration: Option<Duration>,
     },
     /// Sets a server's weight.
     Weight {
         server: ServerPath,
         /// The weight, from 0 to 256. `None` clears the override.
         weight: Option<u16>,
-        lasting: Option<Duration>,
+        duration: Option<Duration>,
     },
     /// Removes a dead node from the fleet.
     Forget {
@@ -72,9 +72,9 @@ impl OverrideWrite {
         Ok(Self {
             change: OverrideChange::Drain {
                 node: required("node_id", &request.node_id)?,
-                lasting: lasting(request.lasting)?,
+                duration: parse_duration(request.lasting)?,
             },
-            intent: Intent::new(author, request.comment, request.force_without_majority),
+            intent: WriteIntent::new(author, request.comment, request.force_without_majority),
         })
     }
 
@@ -87,7 +87,7 @@ impl OverrideWrite {
             change: OverrideChange::Undrain {
                 node: required("node_id", &request.node_id)?,
             },
-            intent: Intent::new(author, request.comment, request.force_without_majority),
+            intent: WriteIntent::new(author, request.comment, request.force_without_majority),
         })
     }
 
@@ -98,24 +98,24 @@ impl OverrideWrite {
     pub fn state(author: String, request: v1::SetServerStateRequest) -> Result<Self, Failure> {
         let state = match request.state() {
             v1::ServerState::Unspecified => {
-                return Err(wrong("state", "a value is required: ready, drain or maint"));
+                return Err(invalid_argument("state", "a value is required: ready, drain or maint"));
             }
             v1::ServerState::Ready => AdminState::Ready,
             v1::ServerState::Drain => AdminState::Drain,
             v1::ServerState::Maint => AdminState::Maint,
         };
-        let duration = lasting(request.lasting)?;
+        let duration = parse_duration(request.lasting)?;
         if state == AdminState::Ready && duration.is_some() {
             let message = "ready clears the override, so it cannot have a duration";
-            return Err(wrong("lasting", message));
+            return Err(invalid_argument("lasting", message));
         }
         Ok(Self {
             change: OverrideChange::State {
-                server: path(&request.backend, &request.server)?,
+                server: server_path(&request.backend, &request.server)?,
                 state,
-                lasting: duration,
+                duration,
             },
-            intent: Intent::new(author, request.comment, request.force_without_majority),
+            intent: WriteIntent::new(author, request.comment, request.force_without_majority),
         })
     }
 
@@ -124,23 +124,23 @@ impl OverrideWrite {
     /// # Errors
     /// Fails if a field is invalid.
     pub fn weight(author: String, request: v1::SetServerWeightRequest) -> Result<Self, Failure> {
-        let out_of_range = |weight| wrong("weight", format!("{weight} is out of range: use 0 to {MAX_WEIGHT}"));
+        let out_of_range = |weight| invalid_argument("weight", format!("{weight} is out of range: use 0 to {MAX_WEIGHT}"));
         let weight = request.weight.map(|weight| match u16::try_from(weight) {
             Ok(narrowed) if weight <= MAX_WEIGHT => Ok(narrowed),
             _ => Err(out_of_range(weight)),
         });
-        let (weight, duration) = (weight.transpose()?, lasting(request.lasting)?);
+        let (weight, duration) = (weight.transpose()?, parse_duration(request.lasting)?);
         if weight.is_none() && duration.is_some() {
             let message = "omitting the weight clears the override, so it cannot have a duration";
-            return Err(wrong("lasting", message));
+            return Err(invalid_argument("lasting", message));
         }
         Ok(Self {
             change: OverrideChange::Weight {
-                server: path(&request.backend, &request.server)?,
+                server: server_path(&request.backend, &request.server)?,
                 weight,
-                lasting: duration,
+                duration,
             },
-            intent: Intent::new(author, request.comment, request.force_without_majority),
+            intent: WriteIntent::new(author, request.comment, request.force_without_majority),
         })
     }
 }
@@ -155,7 +155,7 @@ impl OverrideWrite {
             change: OverrideChange::Forget {
                 node: required("node_id", &request.node_id)?,
             },
-            intent: Intent::new(author, request.comment, request.force_without_majority),
+            intent: WriteIntent::new(author, request.comment, request.force_without_majority),
         })
     }
 
@@ -164,7 +164,7 @@ impl OverrideWrite {
         let generation = request.generation;
         Self {
             change: OverrideChange::Leave { node, generation },
-            intent: Intent::new(author, request.comment, request.force_without_majority),
+            intent: WriteIntent::new(author, request.comment, request.force_without_majority),
         }
     }
 
@@ -176,8 +176,8 @@ impl OverrideWrite {
         let kind: Option<DocumentKind> = optional("document", &request.document)?;
         let kind = kind.unwrap_or(DocumentKind::Spec);
         // A dismissal for any other kind would make the whole overrides document unreadable for older agents.
-        if kind.is_observed() || !DocumentKind::FIRST.contains(&kind) {
-            return Err(wrong(
+        if kind.is_observed() || !DocumentKind::LEGACY.contains(&kind) {
+            return Err(invalid_argument(
                 "document",
                 format!(
                     "cannot dismiss conflicts of {kind}: only those of spec, overrides and secrets can be dismissed"
@@ -189,19 +189,19 @@ impl OverrideWrite {
                 kind,
                 revision: required("revision", &request.revision)?,
             },
-            intent: Intent::new(author, request.comment, request.force_without_majority),
+            intent: WriteIntent::new(author, request.comment, request.force_without_majority),
         })
     }
 }
 
-fn wrong(field: &'static str, problem: impl Into<String>) -> Failure {
+fn invalid_argument(field: &'static str, problem: impl Into<String>) -> Failure {
     Failure::InvalidArgument {
         field,
         problem: problem.into(),
     }
 }
 
-fn path(backend: &str, server: &str) -> Result<ServerPath, Failure> {
+fn server_path(backend: &str, server: &str) -> Result<ServerPath, Failure> {
     required("server", &format!("{backend}/{server}"))
 }
 
@@ -209,7 +209,7 @@ fn path(backend: &str, server: &str) -> Result<ServerPath, Failure> {
 ///
 /// # Errors
 /// Fails if it is shorter than a millisecond or longer than 366 days.
-pub fn lasting(duration: Option<pbjson_types::Duration>) -> Result<Option<Duration>, Failure> {
+pub fn parse_duration(duration: Option<pbjson_types::Duration>) -> Result<Option<Duration>, Failure> {
     let Some(duration) = duration else {
         return Ok(None);
     };
@@ -221,10 +221,10 @@ pub fn lasting(duration: Option<pbjson_types::Duration>) -> Result<Option<Durati
         (Ok(secs), Ok(nanos)) => Some(Duration::new(secs, nanos)),
         _ => None,
     }
-    .filter(|duration| *duration >= Duration::from_millis(1) && *duration <= LONGEST)
+    .filter(|duration| *duration >= Duration::from_millis(1) && *duration <= MAX_DURATION)
     .map(Some)
     .ok_or_else(|| {
-        wrong(
+        invalid_argument(
             "lasting",
             "must be greater than zero and at most 366 days",
         )
@@ -283,7 +283,7 @@ mod tests {
         let expected = OverrideChange::Weight {
             server: "app/s1".parse().unwrap(),
             weight: Some(256),
-            lasting: Some(Duration::from_secs(90)),
+            duration: Some(Duration::from_secs(90)),
         };
         assert_eq!(write.change, expected);
         assert_eq!(duration(Duration::from_secs(90)), seconds(90).unwrap());

@@ -21,17 +21,17 @@ use tonic::transport::Channel;
 use tonic::{Code, Status};
 use tower::{Layer, Service, ServiceExt as _};
 
-use crate::access::{self, AnsweredBy, Needed};
-use crate::gate::{Answering, Note};
-use crate::service::{MAX_MESSAGE_BYTES, inside};
+use crate::access::{self, HandledBy, AccessRule};
+use crate::gate::{ResponseFuture, AuditContext};
+use crate::service::{MAX_MESSAGE_BYTES, ungated_server};
 use crate::v1::admin_client::AdminClient;
 use crate::v1::admin_server::{Admin, AdminServer};
-use crate::{Failure, failure, vouching};
+use crate::{Failure, failure, delegation};
 
 /// How long a call waits for a leader. Together with [`LEADER_TIMEOUT`], this fits within the clients' 30 s timeout.
-const LEADER_WAIT: Duration = Duration::from_secs(12);
+const LEADER_WAIT_TIMEOUT: Duration = Duration::from_secs(12);
 /// The delay between attempts while leadership is changing.
-const LEADER_RETRY: Duration = Duration::from_millis(50);
+const LEADER_RETRY_DELAY: Duration = Duration::from_millis(50);
 /// The timeout for a call that is forwarded to the leader.
 const LEADER_TIMEOUT: Duration = Duration::from_secs(12);
 /// The timeout for a call that is forwarded to a named node. `LeaveFleet` takes longest: the node steps down, waits for
@@ -39,39 +39,39 @@ const LEADER_TIMEOUT: Duration = Duration::from_secs(12);
 const NODE_TIMEOUT: Duration = Duration::from_secs(27);
 
 /// Resolves the destination of a call from the agent's view of the cluster.
-pub trait Route: Send + Sync + 'static {
+pub trait NodeLocator: Send + Sync + 'static {
     /// Locates the leader.
     ///
     /// # Errors
     /// Returns [`Failure::NoLeader`] if there is no leader or no route to it.
-    fn leader(&self) -> Result<Place, Failure>;
+    fn leader(&self) -> Result<CallDestination, Failure>;
 
     /// Locates `node`.
     ///
     /// # Errors
     /// Fails if the node is unknown.
-    fn way_to(&self, node: &NodeId) -> Result<Place, Failure>;
+    fn locate(&self, node: &NodeId) -> Result<CallDestination, Failure>;
 }
 
 /// The node that handles a call, and the route to it.
 #[derive(Debug)]
-pub enum Place {
-    Here,
+pub enum CallDestination {
+    Local,
     /// Another node that is directly reachable.
-    There(NodeId, Channel),
+    Direct(NodeId, Channel),
     /// Another node that is unreachable from this one, with channels to intermediaries that may reach it.
-    Around(NodeId, Vec<Channel>),
+    Indirect(NodeId, Vec<Channel>),
 }
 
 /// The forwarding layer for a tonic server.
 #[derive(Clone)]
 pub struct Relay {
-    route: Arc<dyn Route>,
+    locator: Arc<dyn NodeLocator>,
 }
 
 impl Relay {
-    pub fn new(locator: Arc<dyn Route>) -> Self {
-        Self { route: locator }
+    pub fn new(locator: Arc<dyn NodeLocator>) -> Self {
+        Self { locator }
     }
 }
 
@@ -101,7 +101,7 @@ where
 {
     type Response = Response<Body>;
     type Error = S::Error;
-    type Future = Answering<S::Error>;
+    type Future = ResponseFuture<S::Error>;
 
     /// The destination depends on the request, so `call` waits for readiness instead.
     fn poll_ready(&mut self, _: &mut Context<'_>) -> Poll<Result<(), S::Error>> {
@@ -110,57 +110,57 @@ where
 
     fn call(&mut self, request: Request<Body>) -> Self::Future {
         let method = access::method(request.uri().path());
-        let handled_by = method.map_or(AnsweredBy::ThisNode, |method| method.answered_by);
+        let handled_by = method.map_or(HandledBy::ThisNode, |method| method.handled_by);
         let caller = request.extensions().get::<Caller>();
         // A node that may call on its own behalf has already chosen this node as the leader. Forwarding its call would
         // loop if two nodes each considered the other the leader.
-        let allows_nodes = method.is_some_and(|method| matches!(method.needed, Needed::NodeOr(_)));
+        let allows_nodes = method.is_some_and(|method| matches!(method.rule, AccessRule::NodeOrRole(_)));
         let is_forwarded = caller.is_some_and(|caller| {
             caller.via.is_some() || (allows_nodes && caller.identity.node_id().is_some())
         });
-        let allow_extra_hop = request.headers().contains_key(PASS_ON) && may_go_round(request.uri());
+        let allow_extra_hop = request.headers().contains_key(EXTRA_HOP_HEADER) && allows_indirect_route(request.uri());
         let inner = self.inner.clone();
-        let locator = Arc::clone(&self.relay.route);
+        let locator = Arc::clone(&self.relay.locator);
         match handled_by {
-            AnsweredBy::Leader { telling: verify_command } if !is_forwarded || allow_extra_hop => {
+            HandledBy::Leader { verify_command } if !is_forwarded || allow_extra_hop => {
                 Box::pin(async move {
-                    match Call::read(request).await {
-                        Ok(call) => call.to_leader(&*locator, inner, verify_command).await,
+                    match BufferedCall::read(request).await {
+                        Ok(call) => call.send_to_leader(&*locator, inner, verify_command).await,
                         Err(status) => Ok(status.into_http()),
                     }
                 })
             }
-            AnsweredBy::NamedNode { field } => Box::pin(async move {
-                let call = match Call::read(request).await {
+            HandledBy::NamedNode { field } => Box::pin(async move {
+                let call = match BufferedCall::read(request).await {
                     Ok(call) => call,
                     Err(status) => return Ok(status.into_http()),
                 };
-                let destination = call.node(field).map(|node| locator.way_to(&node));
+                let destination = call.target_node(field).map(|node| locator.locate(&node));
                 match destination {
-                    None | Some(Ok(Place::Here)) => inner.oneshot(call.request()).await,
-                    Some(Ok(Place::There(_, channel))) => {
-                        let response = call.hand_on(channel, NODE_TIMEOUT, false).await;
+                    None | Some(Ok(CallDestination::Local)) => inner.oneshot(call.request()).await,
+                    Some(Ok(CallDestination::Direct(_, channel))) => {
+                        let response = call.forward(channel, NODE_TIMEOUT, false).await;
                         Ok(response.unwrap_or_else(Status::into_http))
                     }
-                    Some(Ok(Place::Around(node, intermediaries))) => {
-                        let response = call.around(&node, intermediaries, NODE_TIMEOUT).await;
+                    Some(Ok(CallDestination::Indirect(node, intermediaries))) => {
+                        let response = call.forward_indirectly(&node, intermediaries, NODE_TIMEOUT).await;
                         Ok(response.unwrap_or_else(Status::into_http))
                     }
                     Some(Err(failure)) => Ok(Status::from(failure).into_http()),
                 }
             }),
-            AnsweredBy::Leader { .. } | AnsweredBy::ThisNode => Box::pin(inner.oneshot(request)),
+            HandledBy::Leader { .. } | HandledBy::ThisNode => Box::pin(inner.oneshot(request)),
         }
     }
 }
 
 /// A call whose body is buffered, so that it can be retried.
-struct Call {
+struct BufferedCall {
     head: request::Parts,
     message: Bytes,
 }
 
-impl Call {
+impl BufferedCall {
     async fn read(request: Request<Body>) -> Result<Self, Status> {
         let (head, body) = request.into_parts();
         let message = body.collect().await?.to_bytes();
@@ -176,12 +176,12 @@ impl Call {
 
     /// Decodes the node ID in protobuf field `field`. Returns `None` if it is absent or invalid, and leaves any error
     /// to the local handler.
-    fn node(&self, field: u32) -> Option<NodeId> {
+    fn target_node(&self, field: u32) -> Option<NodeId> {
         // Skip the unused compression flag and the four-byte length (gRPC over HTTP/2, "Requests").
         let message = self.message.get(5..)?;
         let node_id = match field {
-            1 => First::decode(message).ok()?.node_id,
-            _ => Second::decode(message).ok()?.node_id,
+            1 => NodeIdInField1::decode(message).ok()?.node_id,
+            _ => NodeIdInField2::decode(message).ok()?.node_id,
         };
         node_id.parse().ok()
     }
@@ -189,40 +189,40 @@ impl Call {
     /// Sends the call to the leader, which may be this node, and waits for an election if necessary.
     ///
     /// The call is retried only if it cannot have been executed. Otherwise the error suggests `verify_command`.
-    async fn to_leader<S>(
+    async fn send_to_leader<S>(
         &self,
-        locator: &dyn Route,
+        locator: &dyn NodeLocator,
         local: S,
         verify_command: &str,
     ) -> Result<Response<Body>, S::Error>
     where
         S: Service<Request<Body>, Response = Response<Body>> + Clone,
     {
-        let deadline = Instant::now() + LEADER_WAIT;
+        let deadline = Instant::now() + LEADER_WAIT_TIMEOUT;
         loop {
             let response = match locator.leader() {
-                Ok(Place::Here) => local.clone().oneshot(self.request()).await?,
-                Ok(Place::There(leader, channel)) => {
-                    match self.hand_on(channel, LEADER_TIMEOUT, false).await {
+                Ok(CallDestination::Local) => local.clone().oneshot(self.request()).await?,
+                Ok(CallDestination::Direct(leader, channel)) => {
+                    match self.forward(channel, LEADER_TIMEOUT, false).await {
                         Ok(response) => response,
-                        Err(status) => not_answered(&leader, &status, verify_command).into_http(),
+                        Err(status) => no_response_status(&leader, &status, verify_command).into_http(),
                     }
                 }
-                Ok(Place::Around(leader, intermediaries)) => {
-                    match self.around(&leader, intermediaries, LEADER_TIMEOUT).await {
+                Ok(CallDestination::Indirect(leader, intermediaries)) => {
+                    match self.forward_indirectly(&leader, intermediaries, LEADER_TIMEOUT).await {
                         Ok(response) => response,
                         // The call was not executed, and another leader may be elected soon.
                         Err(status) if failure::is_no_leader(&status) => status.into_http(),
-                        Err(status) => not_answered(&leader, &status, verify_command).into_http(),
+                        Err(status) => no_response_status(&leader, &status, verify_command).into_http(),
                     }
                 }
                 Err(failure) => Status::from(failure).into_http(),
             };
-            let has_leader = !refusal(&response).is_some_and(|status| failure::is_no_leader(&status));
+            let has_leader = !error_status(&response).is_some_and(|status| failure::is_no_leader(&status));
             if has_leader || Instant::now() >= deadline {
                 return Ok(response);
             }
-            tokio::time::sleep(LEADER_RETRY).await;
+            tokio::time::sleep(LEADER_RETRY_DELAY).await;
         }
     }
 
@@ -230,7 +230,7 @@ impl Call {
     ///
     /// # Errors
     /// Fails if there is no response.
-    async fn around(
+    async fn forward_indirectly(
         &self,
         node: &NodeId,
         intermediaries: Vec<Channel>,
@@ -245,12 +245,12 @@ impl Call {
         let mut last_result = Err(Status::from(partitioned));
         // A call takes at most one extra hop.
         let allow_extra_hop =
-            !self.head.headers.contains_key(PASS_ON) && may_go_round(&self.head.uri);
+            !self.head.headers.contains_key(EXTRA_HOP_HEADER) && allows_indirect_route(&self.head.uri);
         for intermediary in intermediaries.into_iter().filter(|_| allow_extra_hop) {
-            last_result = self.hand_on(intermediary, timeout, true).await;
+            last_result = self.forward(intermediary, timeout, true).await;
             let is_undelivered = match &last_result {
-                Ok(response) => refusal(response).is_some_and(|status| failure::is_no_leader(&status)),
-                Err(status) => ConnectError::within(status).is_some(),
+                Ok(response) => error_status(response).is_some_and(|status| failure::is_no_leader(&status)),
+                Err(status) => ConnectError::find_in(status).is_some(),
             };
             if !is_undelivered {
                 break;
@@ -264,7 +264,7 @@ impl Call {
     ///
     /// # Errors
     /// Fails if there is no response.
-    async fn hand_on(
+    async fn forward(
         &self,
         channel: Channel,
         timeout: Duration,
@@ -275,44 +275,44 @@ impl Call {
         *request.version_mut() = Version::HTTP_2;
         *request.uri_mut() = self.head.uri.clone();
         let headers = request.headers_mut();
-        headers.extend(vouching::headers());
+        headers.extend(delegation::headers());
         headers.insert(CONTENT_TYPE, HeaderValue::from_static("application/grpc"));
         headers.insert(TE, HeaderValue::from_static("trailers"));
         if allow_extra_hop {
-            headers.insert(PASS_ON, HeaderValue::from_static("yes"));
+            headers.insert(EXTRA_HOP_HEADER, HeaderValue::from_static("yes"));
         }
         let timeout = format!("{}m", timeout.as_millis());
-        headers.extend(HeaderValue::try_from(timeout).map(|value| (TIMEOUT, value)));
+        headers.extend(HeaderValue::try_from(timeout).map(|value| (TIMEOUT_HEADER, value)));
         let transport_error = |error| Status::from_error(Box::new(error));
         let mut response = channel.oneshot(request).await.map_err(transport_error)?;
-        let audit = self.head.extensions.get::<Note>();
-        audit.cloned().unwrap_or_default().take(response.headers_mut());
+        let audit = self.head.extensions.get::<AuditContext>();
+        audit.cloned().unwrap_or_default().take_from_headers(response.headers_mut());
         Ok(response)
     }
 }
 
 /// Returns whether the method may pass through an intermediary. Calls that concern the calling node may not, because
 /// they would be attributed to the intermediary.
-fn may_go_round(uri: &Uri) -> bool {
+fn allows_indirect_route(uri: &Uri) -> bool {
     let method = access::method(uri.path());
-    !method.is_some_and(|method| matches!(method.needed, Needed::NodeFor(_)))
+    !method.is_some_and(|method| matches!(method.rule, AccessRule::NodeOnBehalfOf(_)))
 }
 
 /// Asks the receiver to route an already forwarded call as if a user had made it directly.
-const PASS_ON: http::HeaderName = http::HeaderName::from_static("hafleet-pass-on");
+const EXTRA_HOP_HEADER: http::HeaderName = http::HeaderName::from_static("hafleet-pass-on");
 
 /// The deadline for the receiver, which is sent in milliseconds (gRPC over HTTP/2, "Requests").
-const TIMEOUT: http::HeaderName = http::HeaderName::from_static("grpc-timeout");
+const TIMEOUT_HEADER: http::HeaderName = http::HeaderName::from_static("grpc-timeout");
 
 /// Returns the gRPC error in the response headers, if any.
-fn refusal(response: &Response<Body>) -> Option<Status> {
+fn error_status(response: &Response<Body>) -> Option<Status> {
     Status::from_header_map(response.headers()).filter(|status| status.code() != Code::Ok)
 }
 
 /// Classifies a missing response from `leader`. After a connection error the call is safe to retry; otherwise its
 /// outcome is unknown.
-fn not_answered(leader: &NodeId, status: &Status, verify_command: &str) -> Status {
-    if let Some(error) = ConnectError::within(status) {
+fn no_response_status(leader: &NodeId, status: &Status, verify_command: &str) -> Status {
+    if let Some(error) = ConnectError::find_in(status) {
         let reason = error.to_string();
         return Failure::NoLeader { reason }.into();
     }
@@ -325,35 +325,35 @@ fn not_answered(leader: &NodeId, status: &Status, verify_command: &str) -> Statu
 
 /// A partial view of any message that has a node ID in field 1.
 #[derive(Clone, PartialEq, prost::Message)]
-struct First {
+struct NodeIdInField1 {
     #[prost(string, tag = "1")]
     node_id: String,
 }
 
 /// A partial view of any message that has a node ID in field 2.
 #[derive(Clone, PartialEq, prost::Message)]
-struct Second {
+struct NodeIdInField2 {
     #[prost(string, tag = "2")]
     node_id: String,
 }
 
 /// An in-process client of the administration API.
-pub type OwnClient<A> = AdminClient<Inside<Relayed<AdminServer<A>>>>;
+pub type InProcessClient<A> = AdminClient<WithCaller<Relayed<AdminServer<A>>>>;
 
 /// Creates an in-process client of `admin` that acts on behalf of the current task's caller. It uses `locator` to
 /// forward the calls that another node has to handle.
-pub fn client<A: Admin>(admin: A, locator: Arc<dyn Route>) -> OwnClient<A> {
-    let service = Relay::new(locator).layer(inside(admin));
-    AdminClient::new(Inside(service))
+pub fn client<A: Admin>(admin: A, locator: Arc<dyn NodeLocator>) -> InProcessClient<A> {
+    let service = Relay::new(locator).layer(ungated_server(admin));
+    AdminClient::new(WithCaller(service))
         .max_decoding_message_size(MAX_MESSAGE_BYTES)
         .max_encoding_message_size(MAX_MESSAGE_BYTES)
 }
 
 /// A service wrapper that attaches the current task's caller to in-process requests.
 #[derive(Clone)]
-pub struct Inside<S>(pub S);
+pub struct WithCaller<S>(pub S);
 
-impl<S: Service<Request<Body>>> Service<Request<Body>> for Inside<S> {
+impl<S: Service<Request<Body>>> Service<Request<Body>> for WithCaller<S> {
     type Response = S::Response;
     type Error = S::Error;
     type Future = S::Future;
@@ -364,7 +364,7 @@ impl<S: Service<Request<Body>>> Service<Request<Body>> for Inside<S> {
 
     fn call(&mut self, mut request: Request<Body>) -> S::Future {
         let extensions = request.extensions_mut();
-        if let Some(caller) = vouching::caller() {
+        if let Some(caller) = delegation::current_caller() {
             // This is a new call from this agent, even if the original call was forwarded, so it may be forwarded
             // again.
             extensions.insert(Caller {

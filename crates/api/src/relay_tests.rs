@@ -13,19 +13,19 @@ use tonic::transport::{Endpoint, Server};
 
 use super::*;
 
-type Seen = Arc<Mutex<Vec<(String, Bytes)>>>;
+type RequestLog = Arc<Mutex<Vec<(String, Bytes)>>>;
 
 /// A service that records its requests, and fails the first `rejections` of them with `NoLeader`.
 #[derive(Clone, Default)]
-struct Noting {
-    seen: Seen,
-    refusals: Arc<Mutex<u32>>,
+struct MockService {
+    requests: RequestLog,
+    rejections: Arc<Mutex<u32>>,
 }
 
-impl Service<Request<Body>> for Noting {
+impl Service<Request<Body>> for MockService {
     type Response = Response<Body>;
     type Error = Infallible;
-    type Future = Answering<Infallible>;
+    type Future = ResponseFuture<Infallible>;
 
     fn poll_ready(&mut self, _: &mut Context<'_>) -> Poll<Result<(), Infallible>> {
         Poll::Ready(Ok(()))
@@ -36,8 +36,8 @@ impl Service<Request<Body>> for Noting {
         Box::pin(async move {
             let path = request.uri().path().to_owned();
             let message = request.into_body().collect().await.unwrap().to_bytes();
-            this.seen.lock().unwrap().push((path, message));
-            let mut rejections = this.refusals.lock().unwrap();
+            this.requests.lock().unwrap().push((path, message));
+            let mut rejections = this.rejections.lock().unwrap();
             if *rejections > 0 {
                 *rejections -= 1;
                 let reason = "another leads".to_owned();
@@ -49,12 +49,12 @@ impl Service<Request<Body>> for Noting {
 }
 
 /// Starts a mock remote agent. Returns its request log and a channel to it.
-async fn another() -> (Seen, Channel) {
-    let requests = Seen::default();
+async fn start_remote_agent() -> (RequestLog, Channel) {
+    let requests = RequestLog::default();
     let log = Arc::clone(&requests);
     let handler = move |request: Request<axum::body::Body>| async move {
         let path = request.uri().path().to_owned();
-        assert!(request.headers().contains_key(TIMEOUT));
+        assert!(request.headers().contains_key(TIMEOUT_HEADER));
         let message = request.into_body().collect().await.unwrap().to_bytes();
         log.lock().unwrap().push((path, message));
         let mut metadata = MetadataMap::new();
@@ -88,82 +88,82 @@ async fn another() -> (Seen, Channel) {
 }
 
 /// A locator that returns each of `leaders` in turn, and then repeats the last one.
-struct Known {
+struct ScriptedLocator {
     leaders: Mutex<VecDeque<Result<Option<Channel>, &'static str>>>,
     lb2: Option<Channel>,
 }
 
-fn place(channel: Option<Channel>) -> Place {
-    channel.map_or(Place::Here, |channel| {
-        Place::There("lb2".parse().unwrap(), channel)
+fn destination(channel: Option<Channel>) -> CallDestination {
+    channel.map_or(CallDestination::Local, |channel| {
+        CallDestination::Direct("lb2".parse().unwrap(), channel)
     })
 }
 
-impl Route for Known {
-    fn leader(&self) -> Result<Place, Failure> {
+impl NodeLocator for ScriptedLocator {
+    fn leader(&self) -> Result<CallDestination, Failure> {
         let mut leaders = self.leaders.lock().unwrap();
         let leader = match leaders.len() {
             1 => leaders[0].clone(),
             _ => leaders.pop_front().unwrap(),
         };
-        leader.map(place).map_err(|reason| Failure::NoLeader {
+        leader.map(destination).map_err(|reason| Failure::NoLeader {
             reason: reason.to_owned(),
         })
     }
 
-    fn way_to(&self, node: &NodeId) -> Result<Place, Failure> {
+    fn locate(&self, node: &NodeId) -> Result<CallDestination, Failure> {
         match node.as_str() {
-            "lb1" => Ok(Place::Here),
-            "lb2" => Ok(place(self.lb2.clone())),
+            "lb1" => Ok(CallDestination::Local),
+            "lb2" => Ok(destination(self.lb2.clone())),
             _ => Err(Failure::UnknownNode(node.clone())),
         }
     }
 }
 
-struct Scene {
-    service: Relayed<Noting>,
-    here: Noting,
-    note: Note,
+struct Fixture {
+    service: Relayed<MockService>,
+    local: MockService,
+    audit: AuditContext,
 }
 
-impl Scene {
+impl Fixture {
     fn new(leaders: &[Result<Option<Channel>, &'static str>], lb2: Option<Channel>) -> Self {
         let leaders = Mutex::new(leaders.iter().cloned().collect());
-        let local = Noting::default();
+        let local = MockService::default();
         Self {
-            service: Relay::new(Arc::new(Known { leaders, lb2 })).layer(local.clone()),
-            here: local,
-            note: Note::default(),
+            service: Relay::new(Arc::new(ScriptedLocator { leaders, lb2 })).layer(local.clone()),
+            local,
+            audit: AuditContext::default(),
         }
     }
 
     /// Calls `method` and returns the status code.
     async fn call(&mut self, method: &str, message: &[u8]) -> Code {
-        let status = self.refused(method, message).await;
+        let status = self.call_for_error(method, message).await;
         status.map_or(Code::Ok, |status| status.code())
     }
 
-    async fn refused(&mut self, method: &str, message: &[u8]) -> Option<Status> {
+    async fn call_for_error(&mut self, method: &str, message: &[u8]) -> Option<Status> {
         let mut framed = vec![0];
         framed.extend(u32::try_from(message.len()).unwrap().to_be_bytes());
         framed.extend(message);
         let mut request = Request::new(Body::new(Full::new(Bytes::from(framed))));
         *request.uri_mut() = format!("/hafleet.v1.Admin/{method}").parse().unwrap();
-        request.extensions_mut().insert(self.note.clone());
+        request.extensions_mut().insert(self.audit.clone());
         let response = self.service.call(request).await.unwrap();
         assert!(!response.headers().contains_key("hafleet-subject-bin"));
-        refusal(&response)
+        error_status(&response)
     }
 
-    fn calls(&self) -> usize {
-        self.here.seen.lock().unwrap().len()
+    fn local_calls(&self) -> usize {
+        self.local.requests.lock().unwrap().len()
     }
 }
 
 #[tokio::test]
 async fn forwards_message_unchanged_and_copies_audit_details() {
-    let (requests, channel) = another().await;
-    let mut fixture = Scene::new(&[Ok(Some(channel))], None);
+    let (requests, channel) = start_remote_agent().await;
+    let mut fixture = Fixture::new(&[Ok(Some(channel))], None);
     // Field 99, which this version does not know.
     let message = [b"\x0a\x05hello".as_slice(), b"\x9a\x06\x03new"].concat();
     assert_eq!(fixture.call("ApplySpec", &message).await, Code::Ok);
@@ -172,80 +172,80 @@ async fn forwards_message_unchanged_and_copies_audit_details() {
         (path.as_str(), &sent[5..]),
         ("/hafleet.v1.Admin/ApplySpec", message.as_slice())
     );
-    assert_eq!(fixture.calls(), 0);
-    assert_eq!(fixture.note.subject(), "Größe");
-    fixture.note.made(Some("1.2".parse::<Revision>().unwrap()));
+    assert_eq!(fixture.local_calls(), 0);
+    assert_eq!(fixture.audit.subject(), "Größe");
+    fixture.audit.set_revision(Some("1.2".parse::<Revision>().unwrap()));
     // Locally handled methods are not forwarded.
     assert_eq!(fixture.call("GetSpec", &[]).await, Code::Ok);
-    assert_eq!((fixture.calls(), requests.lock().unwrap().len()), (1, 0));
+    assert_eq!((fixture.local_calls(), requests.lock().unwrap().len()), (1, 0));
 }
 
 #[tokio::test(start_paused = true)]
 async fn waits_for_leader_until_timeout() {
-    let mut fixture = Scene::new(
+    let mut fixture = Fixture::new(
         &[Err("nobody leads yet"), Err("nobody leads yet"), Ok(None)],
         None,
     );
-    *fixture.here.refusals.lock().unwrap() = 2;
+    *fixture.local.rejections.lock().unwrap() = 2;
     assert_eq!(fixture.call("DrainNode", &[]).await, Code::Ok);
-    assert_eq!(fixture.calls(), 3);
-    let mut leaderless = Scene::new(&[Err("nobody leads yet")], None);
+    assert_eq!(fixture.local_calls(), 3);
+    let mut leaderless = Fixture::new(&[Err("nobody leads yet")], None);
     let start = Instant::now();
-    let status = leaderless.refused("DrainNode", &[]).await.unwrap();
+    let status = leaderless.call_for_error("DrainNode", &[]).await.unwrap();
     assert_eq!(status.code(), Code::Unavailable);
     let reason = "nobody leads yet".to_owned();
     let expected = Failure::NoLeader { reason }.to_string();
     assert_eq!(status.message(), expected);
-    assert_eq!(leaderless.calls(), 0);
-    assert!(start.elapsed() >= LEADER_WAIT && start.elapsed() < LEADER_WAIT * 2);
+    assert_eq!(leaderless.local_calls(), 0);
+    assert!(start.elapsed() >= LEADER_WAIT_TIMEOUT && start.elapsed() < LEADER_WAIT_TIMEOUT * 2);
 }
 
 #[tokio::test]
 async fn routes_call_to_named_node() {
-    let (requests, channel) = another().await;
-    let mut fixture = Scene::new(&[Ok(None)], Some(channel));
+    let (requests, channel) = start_remote_agent().await;
+    let mut fixture = Fixture::new(&[Ok(None)], Some(channel));
     assert_eq!(fixture.call("GetNode", b"\x0a\x03lb2").await, Code::Ok);
     assert_eq!(
         fixture.call("RenderSpec", b"\x0a\x01x\x12\x03lb2").await,
         Code::Ok
     );
-    assert_eq!((fixture.calls(), requests.lock().unwrap().len()), (0, 2));
+    assert_eq!((fixture.local_calls(), requests.lock().unwrap().len()), (0, 2));
     for message in [b"".as_slice(), b"\x0a\x03lb1", b"\x0a\x03l b", b"\xff"] {
         assert_eq!(fixture.call("GetNode", message).await, Code::Ok);
     }
-    assert_eq!((fixture.calls(), requests.lock().unwrap().len()), (4, 2));
+    assert_eq!((fixture.local_calls(), requests.lock().unwrap().len()), (4, 2));
     assert_eq!(fixture.call("GetNode", b"\x0a\x03lb9").await, Code::NotFound);
 }
 
 /// A locator whose leader is reachable only through an intermediary.
-struct Cut(Channel);
+struct PartitionedLocator(Channel);
 
-impl Route for Cut {
-    fn leader(&self) -> Result<Place, Failure> {
-        Ok(Place::Around("lb2".parse().unwrap(), vec![self.0.clone()]))
+impl NodeLocator for PartitionedLocator {
+    fn leader(&self) -> Result<CallDestination, Failure> {
+        Ok(CallDestination::Indirect("lb2".parse().unwrap(), vec![self.0.clone()]))
     }
 
-    fn way_to(&self, _: &NodeId) -> Result<Place, Failure> {
+    fn locate(&self, _: &NodeId) -> Result<CallDestination, Failure> {
         self.leader()
     }
 }
 
 #[tokio::test]
 async fn forwards_through_intermediary_during_partition() {
-    let (requests, channel) = another().await;
-    let mut fixture = Scene::new(&[Err("nobody")], None);
-    fixture.service = Relay::new(Arc::new(Cut(channel))).layer(fixture.here.clone());
+    let (requests, channel) = start_remote_agent().await;
+    let mut fixture = Fixture::new(&[Err("nobody")], None);
+    fixture.service = Relay::new(Arc::new(PartitionedLocator(channel))).layer(fixture.local.clone());
     assert_eq!(fixture.call("ApplySpec", b"\x0a\x05hello").await, Code::Ok);
     assert_eq!(fixture.call("GetNode", b"\x0a\x03lb2").await, Code::Ok);
-    assert_eq!((fixture.calls(), requests.lock().unwrap().len()), (0, 2));
+    assert_eq!((fixture.local_calls(), requests.lock().unwrap().len()), (0, 2));
 }
 
 #[tokio::test(start_paused = true)]
 async fn node_specific_call_never_uses_intermediary() {
-    let (requests, channel) = another().await;
-    let mut fixture = Scene::new(&[Err("nobody")], None);
-    fixture.service = Relay::new(Arc::new(Cut(channel))).layer(fixture.here.clone());
-    let status = fixture.refused("AcceptLeave", b"\x08\x01").await.unwrap();
+    let (requests, channel) = start_remote_agent().await;
+    let mut fixture = Fixture::new(&[Err("nobody")], None);
+    fixture.service = Relay::new(Arc::new(PartitionedLocator(channel))).layer(fixture.local.clone());
+    let status = fixture.call_for_error("AcceptLeave", b"\x08\x01").await.unwrap();
     assert!(status.message().contains("is partitioned"), "{status}");
-    assert_eq!((fixture.calls(), requests.lock().unwrap().len()), (0, 0));
+    assert_eq!((fixture.local_calls(), requests.lock().unwrap().len()), (0, 0));
 }

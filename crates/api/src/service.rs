@@ -7,7 +7,7 @@ use tonic::codegen::StdError;
 use tonic::service::interceptor::InterceptedService;
 use tonic::{Request, Status};
 
-use crate::gate::Admitted;
+use crate::gate::Authorized;
 use crate::v1;
 use crate::v1::admin_client::AdminClient;
 use crate::v1::admin_server::{Admin, AdminServer};
@@ -28,24 +28,24 @@ where
 }
 
 /// A service that rejects requests that have not passed a [`crate::Gate`].
-pub type Behind<S> = InterceptedService<S, OnlyAdmitted>;
+pub type RequiresGate<S> = InterceptedService<S, GateInterceptor>;
 
-pub(crate) type OnlyAdmitted = fn(Request<()>) -> Result<Request<()>, Status>;
+pub(crate) type GateInterceptor = fn(Request<()>) -> Result<Request<()>, Status>;
 
-pub(crate) fn only_admitted(request: Request<()>) -> Result<Request<()>, Status> {
-    match request.extensions().get::<Admitted>() {
-        Some(Admitted) => Ok(request),
+pub(crate) fn require_gate(request: Request<()>) -> Result<Request<()>, Status> {
+    match request.extensions().get::<Authorized>() {
+        Some(Authorized) => Ok(request),
         None => Err(Status::unauthenticated("the caller has not been authenticated")),
     }
 }
 
 /// Wraps `admin` as a server that rejects requests that have not passed a [`crate::Gate`].
-pub fn server<A: Admin>(admin: A) -> Behind<AdminServer<A>> {
-    InterceptedService::new(inside(admin), only_admitted as OnlyAdmitted)
+pub fn server<A: Admin>(admin: A) -> RequiresGate<AdminServer<A>> {
+    InterceptedService::new(ungated_server(admin), require_gate as GateInterceptor)
 }
 
 /// Wraps `admin` as a server without that check, for in-process calls.
-pub(crate) fn inside<A: Admin>(admin: A) -> AdminServer<A> {
+pub(crate) fn ungated_server<A: Admin>(admin: A) -> AdminServer<A> {
     AdminServer::new(admin)
         .max_decoding_message_size(MAX_MESSAGE_BYTES)
         .max_encoding_message_size(MAX_MESSAGE_BYTES)

@@ -11,51 +11,51 @@ use aws_sdk_sts::operation::assume_role::AssumeRoleError;
 use aws_sdk_sts::operation::assume_role_with_web_identity::AssumeRoleWithWebIdentityError;
 
 /// The maximum length of an explanation, in characters.
-const MAX_WHY: usize = 4000;
+const MAX_MESSAGE_LEN: usize = 4000;
 
 /// The prefix that the SDK repeats for each provider without credentials.
-const NOT_ENABLED: &str = "the credential provider was not enabled: ";
+const NOT_ENABLED_PREFIX: &str = "the credential provider was not enabled: ";
 
 /// The start of the opaque part of a denial, which is input for `DecodeAuthorizationMessage` and is kilobytes long.
-const ENCODED: &str = "Encoded authorization failure message";
+const ENCODED_MESSAGE_PREFIX: &str = "Encoded authorization failure message";
 
 /// STS error codes for a transient failure of the identity provider (AWS STS API Reference,
 /// `AssumeRoleWithWebIdentity`).
-const PASSING: &[&str] = &["IDPCommunicationError", "IDPCommunicationErrorException"];
+const TRANSIENT_STS_CODES: &[&str] = &["IDPCommunicationError", "IDPCommunicationErrorException"];
 
-type AssumeRoleRefusal = SdkError<AssumeRoleError>;
+type AssumeRoleSdkError = SdkError<AssumeRoleError>;
 
 /// A failure to obtain credentials for a request.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct NoCredentials {
     /// The likely cause, the remedy and the messages of all credential providers.
-    pub why: String,
+    pub message: String,
     /// Whether a retry may succeed, because the provider was unreachable or had an internal error.
-    pub is_passing: bool,
+    pub is_transient: bool,
 }
 
 impl NoCredentials {
     /// Extracts the failure from the source chain of `error`. Returns `None` if the error is not about credentials.
-    pub fn of(error: &(dyn Error + 'static)) -> Option<Self> {
-        let credentials = find::<CredentialsError>(error)?;
+    pub fn from_error(error: &(dyn Error + 'static)) -> Option<Self> {
+        let credentials = find_source::<CredentialsError>(error)?;
         // The SDK reports one provider per line, each with the same prefix.
-        let details = causes(credentials).replace(NOT_ENABLED, "");
+        let details = format_error_chain(credentials).replace(NOT_ENABLED_PREFIX, "");
         let details = details.lines().map(str::trim).collect::<Vec<_>>();
         let details = details.join("; ").replace(":; ", ": ");
-        let hint = hint(credentials, &details);
+        let hint = credentials_hint(credentials, &details);
         let message = match hint {
             Some(hint) => format!("no credentials: {hint} ({details})"),
             None => format!("no credentials: {details}"),
         };
         Some(Self {
-            why: short(&message),
-            is_passing: is_passing(credentials),
+            message: truncate(&message),
+            is_transient: is_transient(credentials),
         })
     }
 }
 
 /// Returns the likely cause of an AWS error `code`, and its remedy.
-pub fn usual_cause(code: &str) -> Option<&'static str> {
+pub fn likely_cause(code: &str) -> Option<&'static str> {
     Some(match code {
         "ExpiredToken" | "ExpiredTokenException" => {
             "the session has expired; renew it, or use a role, which renews automatically"
@@ -76,21 +76,21 @@ pub fn usual_cause(code: &str) -> Option<&'static str> {
 }
 
 /// Formats a service error with its code and likely cause.
-pub fn refusal(code: &str, message: &str) -> String {
-    let message = message.split(ENCODED).next().unwrap_or_default().trim();
+pub fn format_service_error(code: &str, message: &str) -> String {
+    let message = message.split(ENCODED_MESSAGE_PREFIX).next().unwrap_or_default().trim();
     let text = match (code, message) {
         ("", message) => message.to_owned(),
         (code, "") => code.to_owned(),
         (code, message) => format!("{code}: {message}"),
     };
-    match usual_cause(code) {
-        Some(cause) => short(&format!("{text} ({cause})")),
-        None => short(&text),
+    match likely_cause(code) {
+        Some(cause) => truncate(&format!("{text} ({cause})")),
+        None => truncate(&text),
     }
 }
 
 /// Formats an error with its source chain. Skips causes that the text already contains, because the SDK repeats them.
-pub fn causes(error: &(dyn Error + 'static)) -> String {
+pub fn format_error_chain(error: &(dyn Error + 'static)) -> String {
     let mut text = error.to_string();
     let mut next = error.source();
     while let Some(cause) = next {
@@ -100,13 +100,13 @@ pub fn causes(error: &(dyn Error + 'static)) -> String {
         }
         next = cause.source();
     }
-    short(&text)
+    truncate(&text)
 }
 
-fn hint(error: &CredentialsError, details: &str) -> Option<&'static str> {
-    let attempts = find::<ProviderChainError<CredentialsError>>(error);
+fn credentials_hint(error: &CredentialsError, details: &str) -> Option<&'static str> {
+    let attempts = find_source::<ProviderChainError<CredentialsError>>(error);
     let last = attempts.and_then(|chain| chain.attempts().last());
-    let last = last.map(|attempt| causes(attempt.error()));
+    let last = last.map(|attempt| format_error_chain(attempt.error()));
     let imds_error = last.as_deref().unwrap_or_default();
     if imds_error.contains("received 404") {
         return Some(
@@ -128,9 +128,9 @@ fn hint(error: &CredentialsError, details: &str) -> Option<&'static str> {
              disables the instance metadata service",
         );
     }
-    let code = sts_refusal(error).map(|(code, _)| code).unwrap_or_default();
+    let code = sts_error(error).map(|(code, _)| code).unwrap_or_default();
     match code.as_str() {
-        "AccessDenied" if find::<AssumeRoleRefusal>(error).is_some() => Some(
+        "AccessDenied" if find_source::<AssumeRoleSdkError>(error).is_some() => Some(
             "cannot assume the role: the caller's policy must allow sts:AssumeRole for it, and the \
              role's trust policy must name the caller as a principal",
         ),
@@ -138,7 +138,7 @@ fn hint(error: &CredentialsError, details: &str) -> Option<&'static str> {
             "the role does not trust this identity: its trust policy must name the account's OIDC \
              provider and this service account",
         ),
-        code if usual_cause(code).is_some() => usual_cause(code),
+        code if likely_cause(code).is_some() => likely_cause(code),
         // The SDK's error names a Cargo feature that this binary does not enable.
         _ if details.contains("credentials-login") => Some(
             "the profile uses an `aws login` session, which hafleet does not support. Export it \
@@ -160,30 +160,30 @@ fn hint(error: &CredentialsError, details: &str) -> Option<&'static str> {
     }
 }
 
-fn is_passing(error: &CredentialsError) -> bool {
+fn is_transient(error: &CredentialsError) -> bool {
     if matches!(error, CredentialsError::ProviderTimedOut(_))
-        || find::<ConnectorError>(error).is_some()
+        || find_source::<ConnectorError>(error).is_some()
     {
         return true;
     }
-    let sts = sts_refusal(error).is_some_and(|(code, status)| {
+    let sts = sts_error(error).is_some_and(|(code, status)| {
         let is_throttled = code.contains("Throttl") || code == "TooManyRequestsException";
-        status >= 500 || status == 429 || is_throttled || PASSING.contains(&code.as_str())
+        status >= 500 || status == 429 || is_throttled || TRANSIENT_STS_CODES.contains(&code.as_str())
     });
-    let metadata = find::<ImdsError>(error).is_some_and(|error| {
+    let metadata = find_source::<ImdsError>(error).is_some_and(|error| {
         matches!(error, ImdsError::ErrorResponse(failure) if failure.response().status().is_server_error())
     });
     sts || metadata
 }
 
 /// Returns the error code and HTTP status of a failed STS call to assume a role.
-fn sts_refusal(error: &(dyn Error + 'static)) -> Option<(String, u16)> {
-    let web_identity = find::<SdkError<AssumeRoleWithWebIdentityError>>(error);
-    let role = find::<AssumeRoleRefusal>(error);
-    web_identity.and_then(code_of).or_else(|| role.and_then(code_of))
+fn sts_error(error: &(dyn Error + 'static)) -> Option<(String, u16)> {
+    let web_identity = find_source::<SdkError<AssumeRoleWithWebIdentityError>>(error);
+    let role = find_source::<AssumeRoleSdkError>(error);
+    web_identity.and_then(code_and_status).or_else(|| role.and_then(code_and_status))
 }
 
-fn code_of<E: ProvideErrorMetadata>(error: &SdkError<E, HttpResponse>) -> Option<(String, u16)> {
+fn code_and_status<E: ProvideErrorMetadata>(error: &SdkError<E, HttpResponse>) -> Option<(String, u16)> {
     let SdkError::ServiceError(service) = error else {
         return None;
     };
@@ -192,7 +192,7 @@ fn code_of<E: ProvideErrorMetadata>(error: &SdkError<E, HttpResponse>) -> Option
 }
 
 /// Returns the first error of type `T` in the source chain.
-fn find<'a, T: Error + 'static>(error: &'a (dyn Error + 'static)) -> Option<&'a T> {
+fn find_source<'a, T: Error + 'static>(error: &'a (dyn Error + 'static)) -> Option<&'a T> {
     let mut next = Some(error);
     while let Some(error) = next {
         if let Some(source) = error.downcast_ref() {
@@ -203,8 +203,8 @@ fn find<'a, T: Error + 'static>(error: &'a (dyn Error + 'static)) -> Option<&'a 
     None
 }
 
-fn short(text: &str) -> String {
-    match text.char_indices().nth(MAX_WHY) {
+fn truncate(text: &str) -> String {
+    match text.char_indices().nth(MAX_MESSAGE_LEN) {
         Some((end, _)) => format!("{}…", &text[..end]),
         None => text.to_owned(),
     }
@@ -219,14 +219,14 @@ mod tests {
     #[test]
     fn service_error_omits_encoded_message_and_is_truncated() {
         let policy = "x".repeat(9_000);
-        let message = format!("You are not authorized. {ENCODED}: {policy}");
+        let message = format!("You are not authorized. {ENCODED_MESSAGE_PREFIX}: {policy}");
         assert_eq!(
-            refusal("UnauthorizedOperation", &message),
+            format_service_error("UnauthorizedOperation", &message),
             "UnauthorizedOperation: You are not authorized."
         );
-        let expired = refusal("ExpiredToken", "The security token is expired");
+        let expired = format_service_error("ExpiredToken", "The security token is expired");
         assert!(expired.contains("renew it"), "{expired}");
-        assert_eq!(refusal("", "é".repeat(5000).as_str()).chars().count(), 4001);
+        assert_eq!(format_service_error("", "é".repeat(5000).as_str()).chars().count(), 4001);
     }
 
     #[tokio::test]
@@ -248,14 +248,14 @@ mod tests {
             imds_provider,
         );
         let error = chain.provide_credentials().await.unwrap_err();
-        let failure = NoCredentials::of(&error).unwrap();
+        let failure = NoCredentials::from_error(&error).unwrap();
         for fragment in ["metadata service did not respond", "hop limit", "a role"] {
-            assert!(failure.why.contains(fragment), "{}", failure.why);
+            assert!(failure.message.contains(fragment), "{}", failure.message);
         }
-        assert!(!failure.is_passing);
+        assert!(!failure.is_transient);
         let timed_out = CredentialsError::provider_timed_out(std::time::Duration::from_secs(5));
-        assert!(NoCredentials::of(&timed_out).unwrap().is_passing);
+        assert!(NoCredentials::from_error(&timed_out).unwrap().is_transient);
         let unrelated = std::io::Error::other("x");
-        assert_eq!(NoCredentials::of(&unrelated), None);
+        assert_eq!(NoCredentials::from_error(&unrelated), None);
     }
 }

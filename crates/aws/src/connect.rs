@@ -84,7 +84,7 @@ fn parse<T: FromStr>(value: Option<String>, setting: &str, expected: &str) -> Op
 }
 
 /// Returns the region from the environment, the profile or the instance metadata.
-pub async fn own_region() -> Option<String> {
+pub async fn default_region() -> Option<String> {
     let region = Box::pin(DefaultRegionChain::builder().build().region()).await;
     region.map(|region| region.as_ref().to_owned())
 }

@@ -7,7 +7,7 @@ use std::time::Duration;
 use async_trait::async_trait;
 
 use crate::{
-    AskEc2, Association, Ec2Settings, ElasticIp, Instance, InstanceQuery, MoveElasticIps,
+    Ec2Api, Association, Ec2Settings, ElasticIp, Instance, InstanceQuery, ElasticIpApi,
     PrivateAddress, SourceError,
 };
 
@@ -20,8 +20,8 @@ pub const EC2_DISABLED: &str = "this hafleet binary was built without the `ec2` 
 pub struct DisabledEc2;
 
 impl DisabledEc2 {
-    /// Returns the client. The signature is that of [`ConnectEc2`](crate::ConnectEc2).
-    pub fn connect(_: Ec2Settings) -> Arc<dyn AskEc2> {
+    /// Returns the client. The signature is that of [`Ec2Factory`](crate::Ec2Factory).
+    pub fn connect(_: Ec2Settings) -> Arc<dyn Ec2Api> {
         Arc::new(Self)
     }
 }
@@ -31,12 +31,12 @@ fn disabled<T>() -> Result<T, SourceError> {
 }
 
 #[async_trait]
-impl AskEc2 for DisabledEc2 {
+impl Ec2Api for DisabledEc2 {
     async fn instances(&self, _: &InstanceQuery) -> Result<Vec<Instance>, SourceError> {
         disabled()
     }
 
-    async fn instances_lately(
+    async fn cached_instances(
         &self,
         _: &InstanceQuery,
         _: Duration,
@@ -58,7 +58,7 @@ impl AskEc2 for DisabledEc2 {
 }
 
 #[async_trait]
-impl MoveElasticIps for DisabledEc2 {
+impl ElasticIpApi for DisabledEc2 {
     async fn elastic_ips(
         &self,
         _: Option<&str>,
@@ -75,11 +75,11 @@ impl MoveElasticIps for DisabledEc2 {
         disabled()
     }
 
-    async fn may_move(&self, _: &ElasticIp, _: &PrivateAddress) -> Result<(), SourceError> {
+    async fn dry_run_move(&self, _: &ElasticIp, _: &PrivateAddress) -> Result<(), SourceError> {
         disabled()
     }
 
-    async fn release(&self, _: &ElasticIp) -> Result<(), SourceError> {
+    async fn disassociate(&self, _: &ElasticIp) -> Result<(), SourceError> {
         disabled()
     }
 

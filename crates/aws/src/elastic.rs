@@ -47,7 +47,7 @@ pub struct PrivateAddress {
 /// Neither is retried: after a failure, the caller must describe the address again to learn whether the call took
 /// effect.
 #[async_trait]
-pub trait MoveElasticIps: Debug + Send + Sync {
+pub trait ElasticIpApi: Debug + Send + Sync {
     /// Returns the Elastic IPs among `ids` that the account has in `region`.
     ///
     /// # Errors
@@ -72,13 +72,13 @@ pub trait MoveElasticIps: Debug + Send + Sync {
     ///
     /// # Errors
     /// Fails if a permission is missing, which the error names, or if the check itself fails.
-    async fn may_move(&self, address: &ElasticIp, to: &PrivateAddress) -> Result<(), SourceError>;
+    async fn dry_run_move(&self, address: &ElasticIp, to: &PrivateAddress) -> Result<(), SourceError>;
 
     /// Disassociates `address`, unless its association has changed since it was read.
     ///
     /// # Errors
     /// Fails if EC2 rejects the request or does not respond. In the latter case, the call may have taken effect.
-    async fn release(&self, address: &ElasticIp) -> Result<(), SourceError>;
+    async fn disassociate(&self, address: &ElasticIp) -> Result<(), SourceError>;
 
     /// Associates the unassociated `address` with `to`. Returns `None` if another client associated it first.
     ///

@@ -4,7 +4,7 @@ use std::error::Error;
 
 use aws_sdk_sts::error::{ProvideErrorMetadata, SdkError};
 
-use crate::cause::{NoCredentials, causes, refusal};
+use crate::cause::{NoCredentials, format_error_chain, format_service_error};
 
 /// A failed query to a discovery source, as opposed to an empty result.
 ///
@@ -12,31 +12,31 @@ use crate::cause::{NoCredentials, causes, refusal};
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum SourceError {
     /// The source is unreachable or timed out.
-    #[error("{what} is unreachable: {why}")]
-    Unreachable { what: String, why: String },
+    #[error("{what} is unreachable: {reason}")]
+    Unreachable { what: String, reason: String },
     /// The source reported an internal error, which any other client would get too.
-    #[error("{what} failed: {why}")]
-    Broken { what: String, why: String },
+    #[error("{what} failed: {reason}")]
+    ServerError { what: String, reason: String },
     /// The source rejected the credentials, or they lack a permission.
-    #[error("{what} denied access: {why}")]
-    Refused { what: String, why: String },
+    #[error("{what} denied access: {reason}")]
+    Denied { what: String, reason: String },
     /// The source's rate limit was exceeded.
-    #[error("{what} is throttled: {why}")]
-    Throttled { what: String, why: String },
+    #[error("{what} is throttled: {reason}")]
+    Throttled { what: String, reason: String },
     /// The response was incomplete or invalid.
-    #[error("{what} returned an invalid response: {why}")]
-    Malformed { what: String, why: String },
+    #[error("{what} returned an invalid response: {reason}")]
+    Malformed { what: String, reason: String },
     /// A setting in the spec or the agent configuration is missing or invalid.
-    #[error("{what} is misconfigured: {why}")]
+    #[error("{what} is misconfigured: {reason}")]
     Unconfigured {
         what: String,
         /// The problem, and where to correct it.
-        why: String,
+        reason: String,
     },
 }
 
 /// AWS error codes for throttling (Amazon EC2 API Reference, "Error codes"; Auto Scaling, "Common Errors").
-const THROTTLED: &[&str] = &[
+const THROTTLING_CODES: &[&str] = &[
     "RequestLimitExceeded",
     "Throttling",
     "ThrottlingException",
@@ -50,7 +50,7 @@ const THROTTLED: &[&str] = &[
 ];
 
 /// AWS error codes for authentication and authorization failures (from the same references).
-const REFUSED: &[&str] = &[
+const DENIAL_CODES: &[&str] = &[
     "AccessDenied",
     "AccessDeniedException",
     "AuthFailure",
@@ -74,19 +74,19 @@ impl SourceError {
     pub fn unconfigured(what: impl Into<String>, reason: impl Into<String>) -> Self {
         Self::Unconfigured {
             what: what.into(),
-            why: reason.into(),
+            reason: reason.into(),
         }
     }
 
     pub fn malformed(what: impl Into<String>, reason: impl Into<String>) -> Self {
         Self::Malformed {
             what: what.into(),
-            why: reason.into(),
+            reason: reason.into(),
         }
     }
 
     /// Classifies the SDK error of the call that `what` names.
-    pub fn of_call<E>(what: &str, error: &SdkError<E>) -> Self
+    pub fn from_sdk_error<E>(what: &str, error: &SdkError<E>) -> Self
     where
         E: ProvideErrorMetadata + Error + 'static,
     {
@@ -94,23 +94,23 @@ impl SourceError {
         if let SdkError::ServiceError(service) = error
             && let Some(code) = service.err().code()
         {
-            let reason = refusal(code, service.err().message().unwrap_or_default());
-            return Self::of_code(what, code, service.raw().status().as_u16(), reason);
+            let reason = format_service_error(code, service.err().message().unwrap_or_default());
+            return Self::from_response(what, code, service.raw().status().as_u16(), reason);
         }
-        if let Some(no_credentials) = NoCredentials::of(error) {
-            let reason = no_credentials.why;
-            return match no_credentials.is_passing {
+        if let Some(no_credentials) = NoCredentials::from_error(error) {
+            let reason = no_credentials.message;
+            return match no_credentials.is_transient {
                 true => Self::unreachable(what, reason),
-                false => Self::Refused { what, why: reason },
+                false => Self::Denied { what, reason },
             };
         }
-        let reason = causes(error);
+        let reason = format_error_chain(error);
         match error {
-            SdkError::ResponseError(_) => Self::Malformed { what, why: reason },
+            SdkError::ResponseError(_) => Self::Malformed { what, reason },
             SdkError::ServiceError(service) => {
-                Self::of_code(what, "", service.raw().status().as_u16(), reason)
+                Self::from_response(what, "", service.raw().status().as_u16(), reason)
             }
-            SdkError::ConstructionFailure(_) => Self::Unconfigured { what, why: reason },
+            SdkError::ConstructionFailure(_) => Self::Unconfigured { what, reason },
             _ => Self::unreachable(what, reason),
         }
     }
@@ -118,22 +118,22 @@ impl SourceError {
     pub fn unreachable(what: impl Into<String>, reason: impl Into<String>) -> Self {
         Self::Unreachable {
             what: what.into(),
-            why: reason.into(),
+            reason: reason.into(),
         }
     }
 
     /// Classifies an error response by its AWS error `code`, which may be empty, and its HTTP `status`.
-    pub fn of_code(what: String, code: &str, status: u16, reason: String) -> Self {
-        if THROTTLED.contains(&code) || status == 429 {
-            Self::Throttled { what, why: reason }
-        } else if REFUSED.contains(&code) || matches!(status, 401 | 403) {
-            Self::Refused { what, why: reason }
+    pub fn from_response(what: String, code: &str, status: u16, reason: String) -> Self {
+        if THROTTLING_CODES.contains(&code) || status == 429 {
+            Self::Throttled { what, reason }
+        } else if DENIAL_CODES.contains(&code) || matches!(status, 401 | 403) {
+            Self::Denied { what, reason }
         } else if status >= 500 {
-            Self::Broken { what, why: reason }
+            Self::ServerError { what, reason }
         } else if code.is_empty() {
-            Self::Malformed { what, why: reason }
+            Self::Malformed { what, reason }
         } else {
-            Self::Unconfigured { what, why: reason }
+            Self::Unconfigured { what, reason }
         }
     }
 }
@@ -142,39 +142,39 @@ impl SourceError {
 mod tests {
     use super::*;
 
-    fn of(code: &str, status: u16) -> SourceError {
-        SourceError::of_code("EC2".into(), code, status, String::new())
+    fn classify(code: &str, status: u16) -> SourceError {
+        SourceError::from_response("EC2".into(), code, status, String::new())
     }
 
     #[test]
     fn throttling_is_distinguished_from_server_errors() {
         // EC2 throttles with status 503, which would otherwise mean a server error.
         assert!(matches!(
-            of("RequestLimitExceeded", 503),
+            classify("RequestLimitExceeded", 503),
             SourceError::Throttled { .. }
         ));
-        assert!(matches!(of("Unavailable", 503), SourceError::Broken { .. }));
-        assert!(matches!(of("", 429), SourceError::Throttled { .. }));
+        assert!(matches!(classify("Unavailable", 503), SourceError::ServerError { .. }));
+        assert!(matches!(classify("", 429), SourceError::Throttled { .. }));
     }
 
     #[test]
     fn denials_are_distinguished_from_invalid_requests() {
         assert!(matches!(
-            of("UnauthorizedOperation", 403),
-            SourceError::Refused { .. }
+            classify("UnauthorizedOperation", 403),
+            SourceError::Denied { .. }
         ));
         assert!(matches!(
-            of("AuthFailure", 401),
-            SourceError::Refused { .. }
+            classify("AuthFailure", 401),
+            SourceError::Denied { .. }
         ));
         assert!(matches!(
-            of("RequestExpired", 400),
-            SourceError::Refused { .. }
+            classify("RequestExpired", 400),
+            SourceError::Denied { .. }
         ));
         assert!(matches!(
-            of("InvalidParameterValue", 400),
+            classify("InvalidParameterValue", 400),
             SourceError::Unconfigured { .. }
         ));
-        assert!(matches!(of("", 404), SourceError::Malformed { .. }));
+        assert!(matches!(classify("", 404), SourceError::Malformed { .. }));
     }
 }

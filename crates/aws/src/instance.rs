@@ -55,7 +55,7 @@ pub struct SecurityGroup {
     pub name: String,
 }
 
-/// The Auto Scaling lifecycle state of an instance, such as `InService`, `Standby` or `Terminating:Wait` (Amazon EC2
+/// The Auto Scaling lifecycle state of an instance, such as `InService`, `Standby` or `Terminating:WaitState` (Amazon EC2
 /// Auto Scaling API Reference, `Instance.LifecycleState`).
 ///
 /// It can also be `Warmed` for an instance in the group's warm pool, or a Spot status such as `marked-for-termination`

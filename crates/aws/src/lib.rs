@@ -7,7 +7,7 @@
 //! [`connect`] builds the SDK configuration, and [`ResponseInterceptor`] validates responses. [`ImdsClient`] reads this
 //! machine's addresses from the instance metadata service. [`cause`] adds likely causes and remedies to AWS errors.
 
-mod ask;
+mod ec2_api;
 pub mod cause;
 pub mod connect;
 mod disabled;
@@ -18,15 +18,15 @@ mod metadata;
 mod query;
 mod reload;
 mod settings;
-mod watch;
+mod interceptor;
 
-pub use ask::{AskEc2, ConnectEc2};
+pub use ec2_api::{Ec2Api, Ec2Factory};
 pub use disabled::{DisabledEc2, EC2_DISABLED};
-pub use elastic::{Association, ElasticIp, MoveElasticIps, PrivateAddress};
+pub use elastic::{Association, ElasticIp, ElasticIpApi, PrivateAddress};
 pub use error::SourceError;
 pub use instance::{Instance, Lifecycle, SecurityGroup};
-pub use metadata::{Metadata, MetadataAddress};
+pub use metadata::{ImdsClient, MetadataAddress};
 pub use query::{Filters, InstanceQuery};
 pub use reload::Reloadable;
-pub use settings::{Ec2Settings, Rate, StaticKey};
-pub use watch::Watch;
+pub use settings::{Ec2Settings, CallRateLimit, StaticKey};
+pub use interceptor::ResponseInterceptor;

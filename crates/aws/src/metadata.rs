@@ -6,18 +6,18 @@ use std::time::Duration;
 use aws_config::imds::Client;
 use aws_config::imds::client::error::ImdsError;
 
-use crate::cause::causes;
+use crate::cause::format_error_chain;
 use crate::error::SourceError;
 
 /// The timeout of one attempt. It is short because the service is link-local.
 const TIMEOUT: Duration = Duration::from_secs(1);
 
-const ATTEMPTS: u32 = 2;
+const MAX_ATTEMPTS: u32 = 2;
 
 /// An IMDSv2 client, which sends a session token with every request (Amazon EC2 User Guide, "Use the Instance Metadata
 /// Service to access instance metadata"). `AWS_EC2_METADATA_SERVICE_ENDPOINT` overrides the endpoint. Cheap to clone.
 #[derive(Debug, Clone)]
-pub struct Metadata {
+pub struct ImdsClient {
     client: Client,
 }
 
@@ -43,17 +43,17 @@ impl MetadataAddress {
     }
 }
 
-impl Default for Metadata {
+impl Default for ImdsClient {
     fn default() -> Self {
         Self::new()
     }
 }
 
-impl Metadata {
+impl ImdsClient {
     /// Creates a client without making any requests.
     pub fn new() -> Self {
         let client = Client::builder()
-            .max_attempts(ATTEMPTS)
+            .max_attempts(MAX_ATTEMPTS)
             .connect_timeout(TIMEOUT)
             .read_timeout(TIMEOUT)
             .build();
@@ -65,15 +65,15 @@ impl Metadata {
     /// # Errors
     /// Fails if the service does not respond.
     pub async fn instance(&self) -> Result<(String, String), SourceError> {
-        let region = self.text("placement/region").await?;
-        Ok((region, self.text("instance-id").await?))
+        let region = self.get_text("placement/region").await?;
+        Ok((region, self.get_text("instance-id").await?))
     }
 
-    async fn text(&self, category: &str) -> Result<String, SourceError> {
+    async fn get_text(&self, category: &str) -> Result<String, SourceError> {
         let path = format!("/latest/meta-data/{category}");
         let response = self.client.get(path).await;
         let what = || format!("the instance metadata service ({category})");
-        let text = response.map_err(|error| SourceError::unreachable(what(), causes(&error)))?;
+        let text = response.map_err(|error| SourceError::unreachable(what(), format_error_chain(&error)))?;
         Ok(text.as_ref().trim().to_owned())
     }
 
@@ -101,7 +101,7 @@ impl Metadata {
             Err(ImdsError::ErrorResponse(failure)) if failure.response().status().as_u16() == 404 => {
                 Ok(None)
             }
-            Err(error) => Err(SourceError::unreachable(what(), causes(&error))),
+            Err(error) => Err(SourceError::unreachable(what(), format_error_chain(&error))),
         }
     }
 }

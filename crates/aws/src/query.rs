@@ -7,7 +7,7 @@ use crate::error::SourceError;
 use crate::instance::Instance;
 
 /// The maximum number of values in one filter (Amazon EC2 API Reference, `DescribeInstances`).
-const MAX_VALUES: usize = 200;
+const MAX_FILTER_VALUES: usize = 200;
 const INSTANCE_ID: &str = "instance-id";
 
 /// A query for running instances.
@@ -73,13 +73,13 @@ impl InstanceQuery {
                 ));
             }
         }
-        if let Some((name, _)) = common.iter().find(|(_, values)| values.len() > MAX_VALUES) {
+        if let Some((name, _)) = common.iter().find(|(_, values)| values.len() > MAX_FILTER_VALUES) {
             return Err(SourceError::unconfigured(
                 format!("the filter {name}"),
-                format!("it exceeds EC2's limit of {MAX_VALUES} values"),
+                format!("it exceeds EC2's limit of {MAX_FILTER_VALUES} values"),
             ));
         }
-        Ok(self.by_group(&common))
+        Ok(self.split_by_security_group(&common))
     }
 
     /// Returns the instance IDs if the query filters only by exact IDs.
@@ -98,9 +98,9 @@ impl InstanceQuery {
     }
 
     /// Returns copies of this query that filter by `ids` instead, split to fit EC2's limit.
-    pub fn of_ids(&self, ids: &BTreeSet<String>) -> Vec<Self> {
+    pub fn with_ids(&self, ids: &BTreeSet<String>) -> Vec<Self> {
         let ids: Vec<_> = ids.iter().cloned().collect();
-        let queries = ids.chunks(MAX_VALUES).map(|ids| Self {
+        let queries = ids.chunks(MAX_FILTER_VALUES).map(|ids| Self {
             filters: [(INSTANCE_ID.to_owned(), ids.iter().cloned().collect())].into(),
             ..self.clone()
         });
@@ -109,14 +109,14 @@ impl InstanceQuery {
 
     /// Returns the calls that find the instances `ids` in any state. They use filters because EC2 rejects an unknown ID
     /// in the `InstanceId` parameter.
-    pub fn of_any_state(ids: &BTreeSet<String>) -> Vec<Filters> {
+    pub fn any_state_filters(ids: &BTreeSet<String>) -> Vec<Filters> {
         let ids: Vec<_> = ids.iter().cloned().collect();
-        let calls = ids.chunks(MAX_VALUES);
+        let calls = ids.chunks(MAX_FILTER_VALUES);
         let calls = calls.map(|ids| Filters::from([(INSTANCE_ID.to_owned(), ids.to_vec())]));
         calls.collect()
     }
 
-    fn by_group(&self, common: &Filters) -> Vec<Filters> {
+    fn split_by_security_group(&self, common: &Filters) -> Vec<Filters> {
         if self.security_groups.is_empty() {
             return vec![common.clone()];
         }
@@ -125,7 +125,7 @@ impl InstanceQuery {
         let (ids, names): (Vec<_>, Vec<_>) = groups.partition(|group| group.starts_with("sg-"));
         let mut calls = Vec::new();
         for (filter, groups) in [("instance.group-id", ids), ("instance.group-name", names)] {
-            for chunk in groups.chunks(MAX_VALUES) {
+            for chunk in groups.chunks(MAX_FILTER_VALUES) {
                 let mut call = common.clone();
                 call.insert(filter.to_owned(), chunk.to_vec());
                 calls.push(call);
@@ -230,7 +230,7 @@ mod tests {
         assert_eq!(with_vpc.only_ids(), None);
         let many = (0..401).map(|number| format!("i-{number}")).collect();
         let sizes: Vec<_> = by_id
-            .of_ids(&many)
+            .with_ids(&many)
             .iter()
             .map(|query| query.only_ids().unwrap().len())
             .collect();

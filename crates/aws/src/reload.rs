@@ -50,7 +50,7 @@ impl<T: Clone> Reloadable<T> {
             if now < cached.not_before + MAX_BACKOFF * 2 {
                 backoff = cached.backoff.clone();
             }
-            delay = backoff.failed();
+            delay = backoff.next_delay();
         }
         let value = Box::pin(load).await;
         self.is_rejected.store(false, Ordering::Relaxed);

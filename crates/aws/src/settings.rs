@@ -13,7 +13,7 @@ pub struct Ec2Settings {
     /// The number of attempts per call. `None` leaves it to the SDK, which reads `AWS_MAX_ATTEMPTS` and defaults to 3.
     pub attempts: Option<u32>,
     /// The rate limit for each account and region.
-    pub rate: Rate,
+    pub rate: CallRateLimit,
     /// The number of instances per page, from 5 to 1000 (Amazon EC2 API Reference, `DescribeInstances`, `MaxResults`).
     pub page_size: u16,
     /// The endpoint for all AWS services. Overrides `AWS_ENDPOINT_URL`.
@@ -32,7 +32,7 @@ impl Default for Ec2Settings {
         Self {
             timeout: Duration::from_secs(10),
             attempts: None,
-            rate: Rate::default(),
+            rate: CallRateLimit::default(),
             page_size: 1000,
             endpoint: None,
             region: None,
@@ -44,14 +44,14 @@ impl Default for Ec2Settings {
 
 /// A token bucket rate limit, like EC2's own (Amazon EC2 Developer Guide, "Request throttling for the Amazon EC2 API").
 #[derive(Debug, Clone, Copy, PartialEq)]
-pub struct Rate {
+pub struct CallRateLimit {
     /// The capacity of the bucket.
     pub burst: u32,
     /// The refill rate, which must be positive.
     pub per_second: f64,
 }
 
-impl Default for Rate {
+impl Default for CallRateLimit {
     /// Returns half of EC2's limit for paginated `Describe*` calls, leaving the rest for the account's other clients.
     fn default() -> Self {
         Self {

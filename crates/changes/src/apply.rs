@@ -3,22 +3,22 @@
 use std::collections::HashMap;
 use std::sync::Arc;
 
-use hafleet_api::call::Intent;
+use hafleet_api::call::WriteIntent;
 use hafleet_api::{Failure, v1};
 use hafleet_cluster::Expect;
 use hafleet_dataplane::{LocalNode, SpecOrigin};
 use hafleet_model::rollout::Rollout;
-use hafleet_model::spec::{Finding, Standing};
+use hafleet_model::spec::{Diagnostic, SpecPermission};
 use hafleet_model::{Document, Revision};
-use hafleet_state::{Features, Fleet, Permits, Traces, Written};
+use hafleet_state::{Features, Fleet, Permits, Traces, WriteResult};
 use tokio::sync::watch;
 
-use crate::commit::{Cause, SpecWriter};
+use crate::commit::{CommitCause, SpecWriter};
 use crate::files::SpecFiles;
-use crate::rollout::outcomes::Outcomes;
+use crate::rollout::outcomes::RolloutOutcomes;
 use crate::rollout::waves::{ApplyOptions, Delivery};
 use crate::rollout::{CriticalProblems, NodeStatistics, Rollouts};
-use crate::rollout_store::{Ending, RolloutStore};
+use crate::rollout_store::{RolloutEnding, RolloutStore};
 use crate::validate::Validator;
 use crate::validate::undo::check_undo;
 
@@ -44,14 +44,14 @@ pub(crate) struct Proposal {
     /// The revision that the spec must replace.
     pub(crate) expected: Option<Revision>,
     /// The revision that the spec is based on. The spec must not undo a later revision.
-    pub(crate) seen: Option<Revision>,
+    pub(crate) base_revision: Option<Revision>,
     pub(crate) options: ApplyOptions,
 }
 
 /// The result of [`Changes::apply`].
 pub(crate) enum Applied {
     /// The spec was committed as the fleet's spec.
-    Committed(Box<Written>),
+    Committed(Box<WriteResult>),
     /// The spec is the candidate of a rollout.
     Staged(Box<v1::WriteSpecResponse>),
 }
@@ -82,7 +82,7 @@ impl Changes {
             statistics,
             problems,
             status: watch::Sender::default(),
-            outcomes: Outcomes::default(),
+            outcomes: RolloutOutcomes::default(),
         };
         // Each validation may use 1 GiB of memory.
         let permits = Permits::new(1, "spec validations");
@@ -98,9 +98,9 @@ impl Changes {
 
     /// Validates the spec `text` with one HAProxy, for use as this node's local configuration.
     pub async fn check_local_config(&self, text: &str) -> Result<(), Failure> {
-        let origin = SpecOrigin::Proposed(Standing::MayApply);
+        let origin = SpecOrigin::Proposed(SpecPermission::Apply);
         let rendered = self.local.renderer.read(text, origin)?;
-        self.validator.ask_haproxy(&rendered, text).await.map(drop)
+        self.validator.check_with_haproxy(&rendered, text).await.map(drop)
     }
 
     /// Parses and validates a proposal, and then commits it or starts its rollout.
@@ -115,23 +115,23 @@ impl Changes {
     pub(crate) async fn apply(
         &self,
         proposal: Proposal,
-        intent: Intent,
+        intent: WriteIntent,
     ) -> Result<Applied, Failure> {
         let (writer, rollouts, store) = (&self.writer, &self.rollouts, &self.rollouts.store);
         let (origin, author) = (proposal.origin, intent.author.as_str());
 
         // Parse the text and resolve its files.
         let files = &self.validator.files;
-        let resolved = files.proposal(&proposal.text, proposal.files, None).await?;
+        let resolved = files.resolve_proposal(&proposal.text, proposal.files, None).await?;
         let text = resolved.text.as_str();
 
         // Protect the changes of other users. The result is valid only for the revision that was checked.
-        let checked = proposal.seen.and(self.fleet.specs.document());
+        let checked = proposal.base_revision.and(self.fleet.specs.document());
         let expected = proposal.expected.or(checked.map(|spec| spec.revision()));
-        let mut warnings = check_undo(&self.fleet, text, author, proposal.seen, None).await?;
+        let mut warnings = check_undo(&self.fleet, text, author, proposal.base_revision, None).await?;
 
         // Start a rollout if the spec needs one. Its controller commits the spec later.
-        let staged = |current: &Document, rollout: &Rollout, written, warnings: Vec<Finding>| {
+        let staged = |current: &Document, rollout: &Rollout, written, warnings: Vec<Diagnostic>| {
             let mut response = rollouts.apply_response(current, rollout, written);
             response.warnings = warnings.into_iter().map(Into::into).collect();
             Ok(Applied::Staged(response.into()))
@@ -141,10 +141,10 @@ impl Changes {
                 return staged(&current, &rollout, None, warnings);
             }
             Delivery::Waves(current, new) => {
-                let last_wave = self.fleet.promoted();
-                let (rollout, written, rollout_warnings) = rollouts.begin(text, origin, expected, *new).await?;
+                let last_wave = self.fleet.promoted_rollout();
+                let (rollout, written, rollout_warnings) = rollouts.start(text, origin, expected, *new).await?;
                 if let Some(last_wave) = last_wave {
-                    let ending = Ending::cut_short(author);
+                    let ending = RolloutEnding::interrupted_by(author);
                     store.interrupt_last_wave(&last_wave, author, &ending).await;
                 }
                 return staged(&current, &rollout, written, [rollout_warnings, warnings].concat());
@@ -153,23 +153,23 @@ impl Changes {
                 warnings.push(store.abort_for_current_spec(&rollout, author).await?);
                 None
             }
-            Delivery::Guarded(plan) => Some(*plan),
+            Delivery::WithoutCanary(plan) => Some(*plan),
             Delivery::Direct => None,
         };
 
         // Otherwise validate the spec and commit it now.
         let spec = writer.validate(text, origin, &intent).await?;
         let expect = expected.map_or(Expect::Any, Expect::Revision);
-        let written = writer.commit(spec, Cause::Replace, expect, intent.clone());
+        let written = writer.commit(spec, CommitCause::Replace, expect, intent.clone());
         let mut written = written.await?;
         written.warnings.extend(warnings);
 
         // A single load balancer has no canary, so the controller analyses the committed spec.
         if let Some(plan) = analysis
-            && let Err(failure) = store.guard(plan, written.header.stamp, intent).await
+            && let Err(failure) = store.start_last_wave(plan, written.header.stamp, intent).await
         {
             let warning = format!("this change will not be rolled back automatically: {failure}");
-            written.warnings.push(Finding::new("", warning));
+            written.warnings.push(Diagnostic::new("", warning));
         }
         Ok(Applied::Committed(written.into()))
     }

@@ -6,23 +6,23 @@ use std::sync::Arc;
 
 use hafleet_api::v1::spec_edit::Action;
 use hafleet_api::{Failure, v1};
-use hafleet_kit::occupy;
-use hafleet_model::spec::{Finding, Findings, KeptFile, LoadedSpec, NetworkList, SpecFile};
-use hafleet_model::{Digest, Spec, Texts, diff};
-use hafleet_state::{Permit, SpecCache, within_deadline};
+use hafleet_kit::block_in_place;
+use hafleet_model::spec::{Diagnostic, Diagnostics, KeptFile, LoadedSpec, NetworkList, SpecFile};
+use hafleet_model::{Digest, Spec, Attachments, diff};
+use hafleet_state::{Permit, SpecCache, parse_with_timeout};
 
-use crate::edit::edited;
-use crate::edit::files::{Entries, entries, with_digests, with_entry, without_entry};
+use crate::edit::apply_edits;
+use crate::edit::files::{FileEntries, entries, with_digests, with_entry, without_entry};
 
 /// The maximum number of lines shown of a file's diff.
-const SHOWN: usize = 40;
+const MAX_DIFF_LINES: usize = 40;
 
 /// A spec for which the contents of all files are available.
 pub(crate) struct ResolvedSpec {
     /// The spec text, including the digests of its files.
     pub(crate) text: String,
     /// The contents of the files that are not inline. Holding them keeps them available in the spec cache.
-    pub(crate) texts: Texts,
+    pub(crate) texts: Attachments,
 }
 
 /// Resolves the files of specs against those that the fleet has stored.
@@ -33,14 +33,14 @@ pub(crate) struct SpecFiles {
 
 impl SpecFiles {
     /// Runs [`Self::resolve`] for a caller's spec on another thread, under the parse deadline.
-    pub(crate) async fn proposal(
+    pub(crate) async fn resolve_proposal(
         &self,
         text: &str,
         contents: HashMap<String, String>,
         permit: Option<&Permit>,
     ) -> Result<ResolvedSpec, Failure> {
         let (files, text) = (self.clone(), text.to_owned());
-        within_deadline(permit.cloned(), move || files.resolve(&text, contents)).await?
+        parse_with_timeout(permit.cloned(), move || files.resolve(&text, contents)).await?
     }
 
     /// Resolves the files of the spec `text` from `contents`, which is keyed by file name, or else from the fleet's
@@ -56,11 +56,11 @@ impl SpecFiles {
         let specs = &self.specs;
         let loaded = specs.read_text(text).map_err(Failure::InvalidSpec)?;
         let mut file_entries = match loaded.spec.files.is_empty() {
-            true => Entries::new(),
-            false => occupy(|| entries(text))?,
+            true => FileEntries::new(),
+            false => block_in_place(|| entries(text))?,
         };
         let mut text = text.to_owned();
-        for (name, list) in occupy(|| self.converted_lists(&loaded, &contents))? {
+        for (name, list) in block_in_place(|| self.converted_lists(&loaded, &contents))? {
             // An inline list moves out of the text, so that the stored spec has only what every agent can read.
             if let Some(entry @ SpecFile::Text(_)) = file_entries.get_mut(&name) {
                 *entry = SpecFile::Kept(KeptFile::default());
@@ -68,9 +68,9 @@ impl SpecFiles {
             }
             contents.insert(name, list);
         }
-        let (mut texts, mut digests, mut errors) = (Texts::default(), Vec::new(), Vec::new());
+        let (mut texts, mut digests, mut errors) = (Attachments::default(), Vec::new(), Vec::new());
         let mut add_error = |name: &str, message: String| {
-            let diagnostic = Finding::new(format!("files.{name}"), message);
+            let diagnostic = Diagnostic::new(format!("files.{name}"), message);
             errors.push(loaded.locate(diagnostic));
         };
         for (name, entry) in &file_entries {
@@ -78,22 +78,22 @@ impl SpecFiles {
                 continue;
             };
             let content = match (contents.remove(name), stored.sha256) {
-                (Some(content), _) => match SpecFile::fault_of_content(&content) {
+                (Some(content), _) => match SpecFile::content_error(&content) {
                     Some(message) => {
                         add_error(name, message);
                         continue;
                     }
-                    None => occupy(|| {
+                    None => block_in_place(|| {
                         let digest = Digest::of(content.as_bytes());
-                        let cached = specs.content(digest);
+                        let cached = specs.file_content(digest);
                         Some((digest, cached.unwrap_or_else(|| content.into())))
                     }),
                 },
-                (None, Some(digest)) => specs.content(digest).map(|content| (digest, content)),
+                (None, Some(digest)) => specs.file_content(digest).map(|content| (digest, content)),
                 (None, None) => None,
             };
             let Some((digest, content)) = content else {
-                add_error(name, missing(name, stored));
+                add_error(name, missing_content_message(name, stored));
                 continue;
             };
             if stored.sha256 != Some(digest) {
@@ -106,17 +106,17 @@ impl SpecFiles {
             add_error(name, message.to_owned());
         }
         if !errors.is_empty() {
-            return Err(Failure::InvalidSpec(Findings(errors)));
+            return Err(Failure::InvalidSpec(Diagnostics(errors)));
         }
-        if texts.bytes() > Texts::MAX_BYTES {
-            let (bytes, max_bytes) = (texts.bytes(), Texts::MAX_BYTES);
+        if texts.total_bytes() > Attachments::MAX_BYTES {
+            let (bytes, max_bytes) = (texts.total_bytes(), Attachments::MAX_BYTES);
             return Err(Failure::invalid(
                 "files",
                 format!("the files total {bytes} bytes, which exceeds the limit of {max_bytes}"),
             ));
         }
-        specs.offer(&texts);
-        let text = occupy(|| with_digests(&text, &digests))?;
+        specs.register_files(&texts);
+        let text = block_in_place(|| with_digests(&text, &digests))?;
         Ok(ResolvedSpec { text, texts })
     }
 
@@ -127,16 +127,16 @@ impl SpecFiles {
         edits: &Arc<[v1::SpecEdit]>,
     ) -> Result<Result<ResolvedSpec, Failure>, Failure> {
         let (files, text, edits) = (self.clone(), text.to_owned(), Arc::clone(edits));
-        within_deadline(None, move || files.with_edits(&text, &edits)).await
+        parse_with_timeout(None, move || files.with_edits(&text, &edits)).await
     }
 
     fn with_edits(&self, text: &str, edits: &[v1::SpecEdit]) -> Result<ResolvedSpec, Failure> {
         // Validation then finds the edited text in the cache.
         let reader = |text: &str| self.specs.read_text(text);
         let loaded = reader(text).map_err(Failure::InvalidSpec)?;
-        let edited = edited(text, &loaded.spec, edits, reader)?;
-        let edited = with_files(edited.as_deref().unwrap_or(text), edits)?;
-        self.resolve(&edited, contents(edits))
+        let edited = apply_edits(text, &loaded.spec, edits, reader)?;
+        let edited = apply_file_edits(edited.as_deref().unwrap_or(text), edits)?;
+        self.resolve(&edited, edited_contents(edits))
     }
 
     /// Converts the address lists of `loaded` that HAProxy cannot read as they are. `contents` are the files that the caller sent.
@@ -158,7 +158,7 @@ impl SpecFiles {
                 continue;
             };
             let list = NetworkList::convert(content).map_err(|problems| {
-                let diagnostic = Finding::new(format!("files.{name}"), problems);
+                let diagnostic = Diagnostic::new(format!("files.{name}"), problems);
                 Failure::InvalidSpec(loaded.locate(diagnostic).into())
             })?;
             converted.extend(list.map(|list| (name.to_owned(), list)));
@@ -172,20 +172,20 @@ impl SpecFiles {
         let newest = specs.document();
         let is_known = |digest| {
             let newest = newest.as_ref();
-            newest.is_some_and(|newest| newest.texts().get(digest).is_some())
+            newest.is_some_and(|newest| newest.attachments().get(digest).is_some())
         };
         let has_files = specs.read_text(text);
         let has_files = has_files.is_ok_and(|loaded| !loaded.spec.files.is_empty());
         let entries = has_files.then(|| entries(text).ok()).flatten();
         let digests = entries.into_iter().flatten();
-        let digests = digests.filter_map(|(name, entry)| Some((name, entry.kept()?)));
+        let digests = digests.filter_map(|(name, entry)| Some((name, entry.attachment_digest()?)));
         let new = digests.filter(|(_, digest)| !is_known(*digest));
-        new.filter_map(|(name, digest)| Some((name, specs.content(digest)?.as_ref().to_owned())))
+        new.filter_map(|(name, digest)| Some((name, specs.file_content(digest)?.as_ref().to_owned())))
             .collect()
     }
 
     /// Returns a unified diff from the spec `old` to `new`, followed by the diffs of their stored files.
-    pub(crate) fn difference(
+    pub(crate) fn diff(
         &self,
         (old_name, old): (&str, &str),
         (new_name, new): (&str, &str),
@@ -198,25 +198,25 @@ impl SpecFiles {
         let names: BTreeSet<_> = old.keys().chain(new.keys()).collect();
         for name in names {
             let [before, after] = [&old, &new].map(|entries| entries.get(name));
-            let is_stored = |file: Option<&SpecFile>| file.and_then(SpecFile::kept).is_some();
+            let is_stored = |file: Option<&SpecFile>| file.and_then(SpecFile::attachment_digest).is_some();
             if before == after || !(is_stored(before) || is_stored(after)) {
                 continue;
             }
             let [before, after] = [before, after].map(|file| match file? {
                 SpecFile::Text(text) => Some(text.clone()),
-                SpecFile::Kept(stored) => self.specs.content(stored.sha256?),
+                SpecFile::Kept(stored) => self.specs.file_content(stored.sha256?),
             });
             let [before, after] = [&before, &after].map(|text| text.as_deref().unwrap_or_default());
             let (old_name, new_name) = (format!("{old_name} {name}"), format!("{new_name} {name}"));
             let lines = diff::unified(&old_name, before, &new_name, after);
-            difference.push_str(&diff::shortened(&lines, SHOWN));
+            difference.push_str(&diff::truncate(&lines, MAX_DIFF_LINES));
         }
         difference
     }
 }
 
 /// Returns the error message for a file whose content is unavailable.
-fn missing(name: &str, file: &KeptFile) -> String {
+fn missing_content_message(name: &str, file: &KeptFile) -> String {
     match (&file.from, file.sha256) {
         (Some(from), _) => format!(
             "the file's content was not sent; run the command where {from:?} exists, relative to the spec file"
@@ -232,12 +232,12 @@ fn missing(name: &str, file: &KeptFile) -> String {
 }
 
 /// Returns `text` after adding and removing the `files` entries that `edits` name.
-fn with_files(text: &str, edits: &[v1::SpecEdit]) -> Result<String, Failure> {
+fn apply_file_edits(text: &str, edits: &[v1::SpecEdit]) -> Result<String, Failure> {
     let mut text = text.to_owned();
     for edit in edits.iter().filter(|edit| !edit.file.is_empty()) {
         let name = edit.file.as_str();
         let invalid = |field, problem| Err(Failure::invalid(field, problem));
-        if let Some(error) = SpecFile::fault_of_name(name) {
+        if let Some(error) = SpecFile::name_error(name) {
             return invalid("file", error);
         }
         text = match edit.action() {
@@ -250,7 +250,7 @@ fn with_files(text: &str, edits: &[v1::SpecEdit]) -> Result<String, Failure> {
 }
 
 /// Returns the contents that `edits` put, by file name. The last edit of each file wins.
-fn contents(edits: &[v1::SpecEdit]) -> HashMap<String, String> {
+fn edited_contents(edits: &[v1::SpecEdit]) -> HashMap<String, String> {
     let mut contents = HashMap::new();
     for edit in edits.iter().filter(|edit| !edit.file.is_empty()) {
         match edit.action() {

@@ -29,10 +29,10 @@ pub mod rpc;
 mod validate;
 
 pub use apply::Changes;
-pub use commit::edits::EMPTY;
+pub use commit::edits::EMPTY_SPEC;
 pub use rollout::analysis::scope;
 pub use rollout::controller::RolloutController;
-pub use rollout::outcomes::Outcomes;
+pub use rollout::outcomes::RolloutOutcomes;
 pub use rollout::status::rollout_message;
 pub use rollout::{CriticalProblems, NodeStatistics, Rollouts};
 

@@ -7,17 +7,17 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use hafleet_api::Failure;
-use hafleet_api::call::Intent;
-use hafleet_cluster::{WriteError, Written};
+use hafleet_api::call::WriteIntent;
+use hafleet_cluster::{WriteError, WriteReceipt};
 use hafleet_model::overrides::Provenance;
-use hafleet_model::rollout::{Conclusion, Plan, Promotion, Rollout, TakenBack, Verdict};
-use hafleet_model::spec::Finding;
-use hafleet_model::{Digest, Document, NodeId, Overrides, Revision, Stamp, Texts};
-use hafleet_state::{Author, Fleet, OverridesUpdate, now_ms, unwritten};
+use hafleet_model::rollout::{Conclusion, RolloutPlan, Promotion, Rollout, RollbackRecord, Verdict};
+use hafleet_model::spec::Diagnostic;
+use hafleet_model::{Digest, Document, NodeId, Overrides, Revision, RevisionId, Attachments};
+use hafleet_state::{Author, Fleet, OverridesUpdate, now_ms, write_failure};
 
 /// The reason why the last wave ended.
 #[derive(Debug, Clone)]
-pub(crate) enum Ending {
+pub(crate) enum RolloutEnding {
     /// The spec remains in place, with this verdict for the last wave.
     Completed(Conclusion),
     Failed(String),
@@ -25,10 +25,10 @@ pub(crate) enum Ending {
     Replaced(String),
 }
 
-impl Ending {
+impl RolloutEnding {
     /// Returns the ending of a rollout whose spec remains in place, but whose analysis a change by `author`
     /// interrupted.
-    pub(crate) fn cut_short(author: &str) -> Self {
+    pub(crate) fn interrupted_by(author: &str) -> Self {
         let reason = format!("a change by {author} ended the analysis of the last wave");
         Self::Completed(Conclusion::inconclusive(reason))
     }
@@ -42,12 +42,12 @@ pub(crate) struct RolloutStore {
 
 impl RolloutStore {
     /// Applies `change` to the overrides if they still contain a rollout for which `is_expected` returns true.
-    pub(crate) async fn change_overrides(
+    pub(crate) async fn update_overrides(
         &self,
         is_expected: impl Fn(&Rollout) -> bool,
         author: &str,
         comment: &str,
-        files: &Texts,
+        files: &Attachments,
         change: impl Fn(&mut Overrides),
     ) -> Result<(), Failure> {
         let rewrite = |stored: &Overrides| -> Result<Option<OverridesUpdate>, Failure> {
@@ -70,13 +70,13 @@ impl RolloutStore {
     }
 
     /// Applies `change` to the stored rollout if `verify` accepts it, and renews its deadline according to its plan.
-    pub(crate) async fn change_rollout(
+    pub(crate) async fn update_rollout(
         &self,
         author: &str,
         comment: &str,
         verify: impl Fn(&Rollout) -> Result<(), Failure>,
         change: impl Fn(&mut Rollout),
-    ) -> Result<Written, Failure> {
+    ) -> Result<WriteReceipt, Failure> {
         let rewrite = |stored: &Overrides| -> Result<Option<OverridesUpdate>, Failure> {
             let rollout = stored.rollout.as_deref().ok_or(Failure::NoRollout)?;
             verify(rollout)?;
@@ -91,7 +91,7 @@ impl RolloutStore {
                 },
                 comment: comment.to_owned(),
                 files: files
-                    .map(|stored| stored.texts().clone())
+                    .map(|stored| stored.attachments().clone())
                     .unwrap_or_default(),
             }))
         };
@@ -104,22 +104,22 @@ impl RolloutStore {
         &self,
         rollout: &Rollout,
         author: &str,
-    ) -> Result<Finding, Failure> {
+    ) -> Result<Diagnostic, Failure> {
         let reason = format!("{author} applied the fleet's spec again");
-        let is_expected = |stored: &Rollout| stored.is_of(rollout);
-        let roll_back = |overrides: &mut Overrides| overrides.take_back(reason.clone(), now_ms());
-        self.change_overrides(is_expected, author, &reason, &Texts::default(), roll_back)
+        let is_expected = |stored: &Rollout| stored.has_same_candidate(rollout);
+        let roll_back = |overrides: &mut Overrides| overrides.roll_back(reason.clone(), now_ms());
+        self.update_overrides(is_expected, author, &reason, &Attachments::default(), roll_back)
             .await?;
-        Ok(Finding::new("", ended(rollout)))
+        Ok(Diagnostic::new("", canary_ended_message(rollout)))
     }
 
     /// Prepares for writing `spec` by rolling back any candidate that the write would revive. Returns a warning if
     /// `spec` ends a canary.
-    pub(crate) async fn make_way(
+    pub(crate) async fn prepare_spec_write(
         &self,
         spec: &str,
         writer: Author<'_>,
-    ) -> Result<Option<Finding>, Failure> {
+    ) -> Result<Option<Diagnostic>, Failure> {
         let (author, force) = (writer.name, writer.force);
         let current = self.fleet.specs.document();
         if current
@@ -128,7 +128,7 @@ impl RolloutStore {
         {
             return Ok(None);
         }
-        let current = current.map(|current| current.stamp().digest);
+        let current = current.map(|current| current.revision_id().digest);
         let stored = self.fleet.overrides.newest().value;
         let Some(rollout) = stored.rollout.as_ref() else {
             let overrides = self.fleet.overrides.document();
@@ -137,17 +137,17 @@ impl RolloutStore {
                 let confirmed = self
                     .fleet
                     .cluster
-                    .confirm(&overrides, author, Duration::ZERO);
-                let replication = confirmed.await.holding;
+                    .ensure_committed(&overrides, author, Duration::ZERO);
+                let replication = confirmed.await.replication;
                 self.require_commit(replication.is_committed, replication.nodes.len())?;
             }
             return Ok(None);
         };
         let digest = Digest::of(spec.as_bytes());
-        if rollout.change_of(digest).is_some() {
+        if rollout.patch_for(digest).is_some() {
             let rewrite = |stored: &Overrides| -> Result<Option<OverridesUpdate>, Failure> {
                 let mut overrides = stored.clone();
-                overrides.take_back(format!("{author} wrote another spec"), now_ms());
+                overrides.roll_back(format!("{author} wrote another spec"), now_ms());
                 Ok(Some(OverridesUpdate::new(
                     overrides,
                     "roll back the canary of an earlier spec".to_owned(),
@@ -159,11 +159,11 @@ impl RolloutStore {
             }
             return Ok(None);
         }
-        let active = self.fleet.overrides.holding();
+        let active = self.fleet.overrides.unexpired();
         Ok(current.and_then(|current| {
-            let rollout = active.rollout_beside(current)?;
-            let is_promoted = rollout.change_of(current)?.makes == digest;
-            (!is_promoted).then(|| Finding::new("", ended(rollout)))
+            let rollout = active.rollout_for(current)?;
+            let is_promoted = rollout.patch_for(current)?.makes == digest;
+            (!is_promoted).then(|| Diagnostic::new("", canary_ended_message(rollout)))
         }))
     }
 
@@ -172,10 +172,10 @@ impl RolloutStore {
     fn require_commit(&self, is_committed: bool, stored_by: usize) -> Result<(), Failure> {
         let view = self.fleet.view();
         // Without leadership or a quorum, the spec write itself fails with a more precise error.
-        if is_committed || !view.leadership.is_leader() || !view.has_majority() {
+        if is_committed || !view.leadership.is_leader() || !view.has_quorum() {
             return Ok(());
         }
-        Err(unwritten(WriteError::NoMajority {
+        Err(write_failure(WriteError::NoQuorum {
             live: stored_by,
             known: view.known_count(),
             missing: view.absent(now_ms()),
@@ -187,32 +187,32 @@ impl RolloutStore {
         &self,
         rollout: &Rollout,
         author: &str,
-        ending: &Ending,
-    ) -> Result<Option<Written>, Failure> {
+        ending: &RolloutEnding,
+    ) -> Result<Option<WriteReceipt>, Failure> {
         let revision = rollout.promoted().ok_or(Failure::NoRollout)?;
         let rewrite = |stored: &Overrides| -> Result<Option<OverridesUpdate>, Failure> {
             let mut overrides = stored.clone();
-            if (stored.rollout.as_ref()).is_some_and(|stored| stored.is_of(rollout)) {
+            if (stored.rollout.as_ref()).is_some_and(|stored| stored.has_same_candidate(rollout)) {
                 overrides.drop_rollout();
             }
             let comment = match ending {
-                Ending::Completed(last) => {
+                RolloutEnding::Completed(last) => {
                     overrides.promotion = Some(Promotion {
                         spec: rollout.given,
                         revision,
                         at_ms: now_ms(),
-                        conclusion: self.overall(rollout, last),
+                        conclusion: self.overall_conclusion(rollout, last),
                     });
                     format!("the rollout of {revision} is complete")
                 }
-                Ending::Failed(reason) | Ending::Aborted(reason) | Ending::Replaced(reason) => {
-                    overrides.tried = Some(TakenBack {
+                RolloutEnding::Failed(reason) | RolloutEnding::Aborted(reason) | RolloutEnding::Replaced(reason) => {
+                    overrides.tried = Some(RollbackRecord {
                         spec: rollout.given,
                         nodes: rollout.nodes.clone(),
                         at_ms: now_ms(),
                         reason: reason.clone(),
-                        does_harm: matches!(ending, Ending::Failed(_)),
-                        is_aborted: matches!(ending, Ending::Aborted(_)),
+                        does_harm: matches!(ending, RolloutEnding::Failed(_)),
+                        is_aborted: matches!(ending, RolloutEnding::Aborted(_)),
                         provenance: rollout.provenance.clone(),
                     });
                     reason.clone()
@@ -224,7 +224,7 @@ impl RolloutStore {
             Ok(Some(OverridesUpdate {
                 overrides,
                 comment,
-                files: files.map(|document| document.texts().clone()).unwrap_or_default(),
+                files: files.map(|document| document.attachments().clone()).unwrap_or_default(),
             }))
         };
         self.fleet
@@ -238,7 +238,7 @@ impl RolloutStore {
         &self,
         rollout: &Rollout,
         author: &str,
-        ending: &Ending,
+        ending: &RolloutEnding,
     ) {
         if let Err(failure) = self.record_ending(rollout, author, ending).await {
             tracing::warn!(%failure, "failed to record the end of a rollout");
@@ -247,17 +247,17 @@ impl RolloutStore {
 
     /// Records `revision_id`, which was committed without a canary, as a last wave. The leader then analyses it under
     /// `plan`.
-    pub(crate) async fn guard(
+    pub(crate) async fn start_last_wave(
         &self,
-        plan: Plan,
-        revision_id: Stamp,
-        intent: Intent,
+        plan: RolloutPlan,
+        revision_id: RevisionId,
+        intent: WriteIntent,
     ) -> Result<(), Failure> {
         let mut rollout = Rollout {
             changes: Vec::new(),
             given: revision_id.digest,
             nodes: BTreeSet::new(),
-            plan: Some(Plan {
+            plan: Some(RolloutPlan {
                 promoted: Some(revision_id.revision),
                 ..plan
             }),
@@ -273,7 +273,7 @@ impl RolloutStore {
         let rewrite = |stored: &Overrides| -> Result<Option<OverridesUpdate>, Failure> {
             let mut overrides = stored.clone();
             let author = &rollout.provenance.author;
-            overrides.take_back(format!("{author} applied another spec"), now_ms());
+            overrides.roll_back(format!("{author} applied another spec"), now_ms());
             overrides.rollout = Some(Arc::clone(&rollout));
             Ok(Some(OverridesUpdate::new(
                 overrides,
@@ -287,7 +287,7 @@ impl RolloutStore {
 
     /// Returns the verdict of a whole rollout. Idle nodes in the last wave do not weaken the canary's verdict, but
     /// alarms do.
-    fn overall(&self, rollout: &Rollout, last: &Conclusion) -> Conclusion {
+    fn overall_conclusion(&self, rollout: &Rollout, last: &Conclusion) -> Conclusion {
         let Some(plan) = rollout
             .plan
             .as_ref()
@@ -324,7 +324,7 @@ pub(crate) fn expect_spec(expected: Revision, newest: &Document) -> Result<(), F
 }
 
 /// Returns the warning that a change ends the canary of `rollout`.
-pub(crate) fn ended(rollout: &Rollout) -> String {
+pub(crate) fn canary_ended_message(rollout: &Rollout) -> String {
     let names = node_names(&rollout.nodes);
     let author = &rollout.provenance.author;
     format!("this ends the canary of {author} on {names}")

@@ -5,18 +5,18 @@ use std::sync::{Arc, mpsc};
 use std::time::Duration;
 
 use async_trait::async_trait;
-use hafleet_api::call::Intent;
-use hafleet_api::gate::Note;
+use hafleet_api::call::WriteIntent;
+use hafleet_api::gate::AuditContext;
 use hafleet_api::{Failure, v1};
 use hafleet_dataplane::{LocalConfigStore, LocalNode, Renderer, SpecOrigin};
 use hafleet_model::overrides::Provenance;
-use hafleet_model::report::{OwnConfiguration, Tries};
+use hafleet_model::report::{LocalConfiguration, CanaryState};
 use hafleet_model::rollout::Rollout;
 use hafleet_model::{Digest, DocumentKind, NodeId};
-use hafleet_query::{Part, Wanted};
+use hafleet_query::{Part, PartRequest};
 use hafleet_rollout::Baseline;
 use hafleet_state::{
-    Activation, Author, Features, LeaderLoop, NoPart, Outcome, Reconcile as _, Traces, now_ms,
+    Activation, Author, Features, LeaderLoop, PartError, Outcome, Reconcile as _, Traces, now_ms,
 };
 
 use crate::apply::{Applied, Proposal};
@@ -41,11 +41,11 @@ fn candidate() -> String {
 }
 
 /// A fleet without traffic or problems.
-struct Idle;
+struct IdleFleet;
 
 #[async_trait]
-impl NodeStatistics for Idle {
-    async fn query(&self, _: &NodeId, _: &Wanted, _: Duration) -> Result<Part, NoPart> {
+impl NodeStatistics for IdleFleet {
+    async fn query(&self, _: &NodeId, _: &PartRequest, _: Duration) -> Result<Part, PartError> {
         Ok(Part::default())
     }
 
@@ -54,7 +54,7 @@ impl NodeStatistics for Idle {
     }
 }
 
-impl CriticalProblems for Idle {
+impl CriticalProblems for IdleFleet {
     fn critical(&self) -> BTreeSet<String> {
         BTreeSet::new()
     }
@@ -73,14 +73,14 @@ async fn leader() -> (Node, Changes) {
         local,
         Features { ec2: None },
         traces,
-        Arc::new(Idle),
-        Arc::new(Idle),
+        Arc::new(IdleFleet),
+        Arc::new(IdleFleet),
     );
     (node, changes)
 }
 
-fn intent() -> Intent {
-    Intent::new("ada".to_owned(), String::new(), false)
+fn intent() -> WriteIntent {
+    WriteIntent::new("ada".to_owned(), String::new(), false)
 }
 
 fn spec(changes: &Changes) -> String {
@@ -101,7 +101,7 @@ async fn start_canary(changes: &Changes) -> Arc<Rollout> {
     let (text, origin) = (candidate(), SpecOrigin::to_apply(false));
     changes
         .rollouts
-        .begin(&text, origin, None, new)
+        .start(&text, origin, None, new)
         .await
         .unwrap()
         .0
@@ -124,13 +124,13 @@ async fn add_server(changes: &Changes) -> Result<(), Failure> {
 }
 
 async fn abort(changes: &Changes) {
-    let (author, note) = (Author::named("ada"), Note::default());
+    let (author, note) = (Author::named("ada"), AuditContext::default());
     let aborted = changes
         .rollouts
         .abort(author, "a test".to_owned(), "", &note);
     aborted.await.unwrap();
     assert_eq!(spec(changes), BASE);
-    let overrides = changes.fleet.overrides.holding();
+    let overrides = changes.fleet.overrides.unexpired();
     assert!(overrides.rollout.is_none() && overrides.tried.unwrap().is_aborted);
 }
 
@@ -143,7 +143,7 @@ async fn edit_reaches_the_candidate_and_survives_its_promotion() {
 
     // A canary has a candidate for both the old and the edited spec, whichever it has stored (invariant I19).
     let (stored, edited) = changes.fleet.rollout().unwrap();
-    let before = stored.change_of(Digest::of(BASE.as_bytes())).unwrap();
+    let before = stored.patch_for(Digest::of(BASE.as_bytes())).unwrap();
     assert_eq!(before.apply(BASE), Some(candidate()));
     assert!(edited.contains("s2") && edited.contains("maxconn"));
 
@@ -169,13 +169,13 @@ async fn single_node_commits_immediately_and_abort_restores_previous_spec() {
         files: HashMap::new(),
         origin: SpecOrigin::to_apply(false),
         expected: None,
-        seen: None,
+        base_revision: None,
         options: ApplyOptions::default(),
     };
     let applied = changes.apply(proposal, intent()).await.unwrap();
     assert!(matches!(applied, Applied::Committed(_)));
     assert_eq!(spec(&changes), candidate());
-    assert!(changes.fleet.promoted().is_some());
+    assert!(changes.fleet.promoted_rollout().is_some());
     abort(&changes).await;
 }
 
@@ -183,12 +183,12 @@ async fn single_node_commits_immediately_and_abort_restores_previous_spec() {
 async fn controller_rolls_back_a_candidate_that_haproxy_rejects() {
     let (_node, changes) = leader().await;
     let (fleet, rollout) = (&changes.fleet, start_canary(&changes).await);
-    fleet.cluster.report(|report| {
-        report.tries = Some(Tries {
+    fleet.cluster.update_report(|report| {
+        report.tries = Some(CanaryState {
             spec: rollout.given,
             runs: false,
         });
-        report.own_configuration = Some(OwnConfiguration {
+        report.own_configuration = Some(LocalConfiguration {
             author: "ada".to_owned(),
             comment: String::new(),
             since_ms: 0,
@@ -196,13 +196,13 @@ async fn controller_rolls_back_a_candidate_that_haproxy_rejects() {
         });
     });
     let mut view = fleet.cluster.view();
-    let reported = view.wait_for(|view| view.own().unwrap().report.tries.is_some());
+    let reported = view.wait_for(|view| view.local_member().unwrap().report.tries.is_some());
     let reported = tokio::time::timeout(Duration::from_secs(20), reported);
     drop(reported.await.unwrap());
 
     let mut controller = LeaderLoop::new(fleet, RolloutController::new(changes.rollouts.clone()));
     assert_eq!(controller.reconcile(Activation::Start).await, Outcome::Done);
-    let rolled_back = fleet.overrides.holding().tried.unwrap();
+    let rolled_back = fleet.overrides.unexpired().tried.unwrap();
     assert!(rolled_back.does_harm && rolled_back.reason.contains("no memory"));
     assert_eq!(spec(&changes), BASE);
 }

@@ -20,20 +20,20 @@ use crate::commands::dns_args::DnsArgs;
 use crate::commands::elb::ElbCommand;
 use crate::commands::file::FileCommand;
 use crate::commands::init::InitArgs;
-use crate::commands::members_args::{ConflictsArgs, ForgetArgs, LeaveArgs};
+use crate::commands::members_args::{ConflictsArgs, RemoveNodeArgs, LeaveArgs};
 use crate::commands::pki::args::{NodeTokenArgs, PkiCommand};
 use crate::commands::problems::ExplainArgs;
-use crate::commands::questions::args::{CheckArgs, QueryArgs};
-use crate::commands::rollout::{RolloutArgs, TrialArgs, WavesArgs};
+use crate::commands::queries::args::{CheckArgs, QueryArgs};
+use crate::commands::rollout::{RolloutArgs, CanaryArgs, WavesArgs};
 use crate::commands::route::RouteArgs;
-use crate::commands::server_args::{BackendCommand, LastingArgs, ServerCommand};
+use crate::commands::server_args::{BackendCommand, OverrideExpiryArgs, ServerCommand};
 use crate::commands::top::args::TopArgs;
 use crate::commands::update::UpdateArgs;
 use crate::options::{
-    AGENT_FILE, Expiry, Format, Output, OutputParser, SmallWriteArgs, Target, WriteArgs, duration,
+    AGENT_CONFIG_PATH, Expiry, Format, Output, OutputParser, BasicWriteArgs, Target, WriteArgs, duration,
     expiry,
 };
-use crate::question::Consent;
+use crate::prompt::ConfirmArgs;
 
 /// The text of `--version`, which also names a missing feature.
 const VERSION: &str = match cfg!(feature = "ec2") {
@@ -62,8 +62,8 @@ impl Cli {
     /// Returns the output format.
     pub(crate) fn format(&self) -> Format {
         match self.output {
-            Some(Output::As(format)) => format,
-            Some(Output::To(_)) | None => Format::Table,
+            Some(Output::Format(format)) => format,
+            Some(Output::File(_)) | None => Format::Table,
         }
     }
 }
@@ -206,7 +206,7 @@ pub(crate) struct AgentArgs {
     #[command(subcommand)]
     pub command: Option<AgentCommand>,
     /// Agent configuration file
-    #[arg(long, default_value = AGENT_FILE, value_name = "FILE")]
+    #[arg(long, default_value = AGENT_CONFIG_PATH, value_name = "FILE")]
     pub config: PathBuf,
     /// Validate the configuration and this machine's setup, then exit
     #[arg(long)]
@@ -217,7 +217,7 @@ pub(crate) struct AgentArgs {
 #[derive(Debug, Args)]
 pub(crate) struct VrrpArgs {
     /// Agent configuration file
-    #[arg(long, default_value = AGENT_FILE, value_name = "FILE")]
+    #[arg(long, default_value = AGENT_CONFIG_PATH, value_name = "FILE")]
     pub config: PathBuf,
 }
 
@@ -271,10 +271,10 @@ pub(crate) enum NodeCommand {
         node: NodeId,
         /// The `--for` option.
         #[command(flatten)]
-        lasting: LastingArgs,
+        lasting: OverrideExpiryArgs,
         /// Write options.
         #[command(flatten)]
-        write: SmallWriteArgs,
+        write: BasicWriteArgs,
         /// Wait until the node is safe to stop: out of DNS, with no client connections [default: 5m]
         #[arg(long, value_parser = duration, value_name = "DURATION", num_args = 0..=1, default_missing_value = "5m")]
         wait: Option<Duration>,
@@ -283,14 +283,14 @@ pub(crate) enum NodeCommand {
     Leave(LeaveArgs),
     /// Remove a permanently lost node, so that it no longer counts toward the quorum
     #[command(alias = "forget")]
-    Remove(ForgetArgs),
+    Remove(RemoveNodeArgs),
     /// Discard a node's local configuration and return the node to the fleet's spec
     FollowFleet {
         /// Node name [default: the node you connect to]
         node: Option<NodeId>,
         /// The `--yes` option.
         #[command(flatten)]
-        consent: Consent,
+        consent: ConfirmArgs,
     },
     /// Reload HAProxy, one node at a time. Spec and file changes need no manual reload
     Reload {
@@ -306,7 +306,7 @@ pub(crate) enum NodeCommand {
         node: NodeId,
         /// Write options.
         #[command(flatten)]
-        write: SmallWriteArgs,
+        write: BasicWriteArgs,
     },
 }
 
@@ -337,7 +337,7 @@ pub(crate) struct ApplyArgs {
     pub files: Vec<PathBuf>,
     /// Canary options.
     #[command(flatten)]
-    pub trial: TrialArgs,
+    pub trial: CanaryArgs,
     /// Rollout options.
     #[command(flatten)]
     pub waves: WavesArgs,
@@ -443,10 +443,10 @@ pub(crate) enum CertificateCommand {
         allow_expired: bool,
         /// The `--yes` option.
         #[command(flatten)]
-        consent: Consent,
+        consent: ConfirmArgs,
         /// Write options.
         #[command(flatten)]
-        write: SmallWriteArgs,
+        write: BasicWriteArgs,
     },
     /// List certificates with their domains, expiry, renewal status and usage
     List,
@@ -479,17 +479,17 @@ pub(crate) enum CertificateCommand {
         force: bool,
         /// The `--yes` option.
         #[command(flatten)]
-        consent: Consent,
+        consent: ConfirmArgs,
         /// Write options.
         #[command(flatten)]
-        write: SmallWriteArgs,
+        write: BasicWriteArgs,
     },
     /// Re-encrypt all certificates and keys with a new key, and rotate the ACME account key. Removed and revoked nodes cannot
     /// decrypt later writes
     RotateKey {
         /// Write options.
         #[command(flatten)]
-        write: SmallWriteArgs,
+        write: BasicWriteArgs,
     },
 }
 
@@ -544,7 +544,7 @@ pub(crate) enum SourcesCommand {
         backend: String,
         /// The `--yes` option.
         #[command(flatten)]
-        consent: Consent,
+        consent: ConfirmArgs,
     },
 }
 
@@ -566,7 +566,7 @@ pub(crate) struct SupportArgs {
     #[arg(long, value_name = "FILE")]
     pub out: Option<PathBuf>,
     /// Agent configuration file
-    #[arg(long, default_value = AGENT_FILE, value_name = "FILE")]
+    #[arg(long, default_value = AGENT_CONFIG_PATH, value_name = "FILE")]
     pub config: PathBuf,
 }
 
@@ -589,7 +589,7 @@ pub(crate) struct RenderArgs {
 
 /// Returns the top-level command of a command line that may be invalid. `arguments` starts with the program name.
 /// Option values and later arguments are ignored, because they may equal a command name.
-pub(crate) fn command_of(arguments: &[String]) -> Option<&str> {
+pub(crate) fn top_level_command(arguments: &[String]) -> Option<&str> {
     let cli = Cli::command();
     let takes_value = |argument: &str| {
         let matches_argument = |option: &&clap::Arg| match argument.strip_prefix("--") {
@@ -633,7 +633,7 @@ mod tests {
         assert_eq!(cli.format(), Format::Json);
         let update = ["hafleet", "update", "--security-group", "a", "b"];
         let cli = parse(&[&update[..], &["--output", "json"]].concat()).unwrap();
-        assert_eq!(cli.output, Some(Output::To("json".into())));
+        assert_eq!(cli.output, Some(Output::File("json".into())));
         assert_eq!(cli.format(), Format::Table);
         let cli = parse(&[&["hafleet", "-o", "json"], &update[1..]].concat()).unwrap();
         assert_eq!(cli.format(), Format::Json);
@@ -644,7 +644,7 @@ mod tests {
     fn arguments_are_not_mistaken_for_the_command() {
         let command = |line: &str| {
             let arguments: Vec<_> = line.split(' ').map(str::to_owned).collect();
-            command_of(&arguments).map(str::to_owned)
+            top_level_command(&arguments).map(str::to_owned)
         };
         for (line, expected) in [
             ("hafleet node drain check --wrong", Some("node")),

@@ -10,15 +10,15 @@ use clap::{CommandFactory as _, Parser as _};
 use crate::args::Cli;
 use crate::commands::problems::entries;
 
-fn root() -> PathBuf {
+fn repository_root() -> PathBuf {
     let manifest_dir = Path::new(env!("CARGO_MANIFEST_DIR"));
     manifest_dir.join("../..").canonicalize().unwrap()
 }
 
 /// Returns the Markdown pages in `docs` and the repository root, keyed by path.
 fn pages() -> BTreeMap<PathBuf, String> {
-    let root = root();
-    let mut pages = files(&root.join("docs"), &["md"]);
+    let root = repository_root();
+    let mut pages = find_files(&root.join("docs"), &["md"]);
     let top_level = std::fs::read_dir(root).unwrap().flatten();
     let top_level = top_level.map(|entry| entry.path());
     pages.extend(top_level.filter(|path| path.extension().is_some_and(|extension| extension == "md")));
@@ -27,7 +27,7 @@ fn pages() -> BTreeMap<PathBuf, String> {
 }
 
 /// Lists the files under `directory` that have one of `extensions`.
-fn files(directory: &Path, extensions: &[&str]) -> Vec<PathBuf> {
+fn find_files(directory: &Path, extensions: &[&str]) -> Vec<PathBuf> {
     let (mut directories, mut paths) = (vec![directory.to_owned()], Vec::new());
     while let Some(directory) = directories.pop() {
         for entry in std::fs::read_dir(directory).unwrap() {
@@ -45,12 +45,12 @@ fn files(directory: &Path, extensions: &[&str]) -> Vec<PathBuf> {
 
 /// Returns the text outside fenced code blocks.
 fn prose(text: &str) -> String {
-    let prose = lines(text).filter(|(block, _)| block.is_none());
+    let prose = lines_with_language(text).filter(|(block, _)| block.is_none());
     prose.flat_map(|(_, line)| [line, "\n"]).collect()
 }
 
 /// Iterates over the lines of a page, each with the language of its fenced code block, or `None` outside blocks.
-fn lines(text: &str) -> impl Iterator<Item = (Option<&str>, &str)> {
+fn lines_with_language(text: &str) -> impl Iterator<Item = (Option<&str>, &str)> {
     let mut block = None;
     text.lines().filter_map(move |line| {
         let Some(language) = line.trim_start().strip_prefix("```") else {
@@ -66,7 +66,7 @@ fn lines(text: &str) -> impl Iterator<Item = (Option<&str>, &str)> {
 
 /// Extracts the hafleet invocations from a shell line, skipping other uses of the name such as `systemctl restart
 /// hafleet`.
-fn commands(line: &str) -> Vec<Vec<String>> {
+fn hafleet_invocations(line: &str) -> Vec<Vec<String>> {
     let line = line.replace(';', " ; ");
     let words = shlex::split(&line).unwrap_or_default();
     let is_separator = |word: &String| {
@@ -90,7 +90,7 @@ fn commands_in_code_blocks_parse() {
     let (mut errors, mut count) = (Vec::new(), 0);
     for (path, text) in pages() {
         let mut input = String::new();
-        for (language, line) in lines(&text) {
+        for (language, line) in lines_with_language(&text) {
             let (prompt, rest) = line.split_once(['$', '#']).unwrap_or_default();
             let is_input = match language {
                 Some("sh" | "crontab") => true,
@@ -111,7 +111,7 @@ fn commands_in_code_blocks_parse() {
                 continue;
             }
             input.push_str(line);
-            for arguments in commands(&std::mem::take(&mut input)) {
+            for arguments in hafleet_invocations(&std::mem::take(&mut input)) {
                 count += 1;
                 if let Err(error) = Cli::try_parse_from(&arguments)
                     && error.exit_code() != 0
@@ -129,7 +129,7 @@ fn commands_in_code_blocks_parse() {
 
 /// Returns the first unknown subcommand or option in `synopsis`, which may contain notation such as `a|b` and
 /// `[--flag]`.
-fn unknown(synopsis: &str) -> Option<String> {
+fn find_unknown_word(synopsis: &str) -> Option<String> {
     let mut command = Cli::command();
     command.build();
     let mut command = &command;
@@ -171,7 +171,7 @@ fn inline_commands_exist() {
             // The text after a bare `--` is another program's command line.
             let code = code.split(" -- ").next().unwrap_or_default();
             let code = code.split(['…', '\'', '"', '>']).next().unwrap_or_default();
-            errors.extend(unknown(code).map(|word| format!("{}: {code}: {word}", path.display())));
+            errors.extend(find_unknown_word(code).map(|word| format!("{}: {code}: {word}", path.display())));
         }
     }
     assert!(errors.is_empty(), "{}", errors.join("\n"));
@@ -193,7 +193,7 @@ fn relative_links_resolve() {
     let pages = pages();
     let (mut errors, mut count) = (Vec::new(), 0);
     for (path, text) in &pages {
-        let prose: String = lines(text)
+        let prose: String = lines_with_language(text)
             .filter(|(block, _)| block.is_none())
             .flat_map(|(_, line)| [line, "\n"])
             .collect();
@@ -236,7 +236,7 @@ fn referenced_page_titles_exist() {
     let (mut errors, mut count) = (Vec::new(), 0);
     for directory in ["crates", "proto", "deploy"] {
         let extensions = ["rs", "proto", "service", "conf", "yml", "yaml"];
-        for path in files(&root().join(directory), &extensions) {
+        for path in find_files(&repository_root().join(directory), &extensions) {
             let text = std::fs::read_to_string(&path).unwrap();
             let references = text.split(concat!("(docs", ": ")).skip(1);
             let references = references.filter_map(|rest| rest.split(')').next());

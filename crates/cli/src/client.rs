@@ -6,31 +6,31 @@ use std::time::{Duration, Instant};
 
 use hafleet_api::v1::admin_client::AdminClient;
 use hafleet_identity::{
-    ConnectError, Credentials, CredentialsError, Expected, IdentityFiles, revocation,
+    ConnectError, Credentials, CredentialsError, ExpectedPeer, IdentityFiles, revocation,
 };
-use hafleet_model::ending::{SOON_FOR_PEOPLE, near_end};
+use hafleet_model::expiry::{MAX_USER_EXPIRY_WARNING, expiry_warning_period};
 use jiff::Timestamp;
 use tonic::transport::Channel;
 use tonic::{Request, Status};
 
 use crate::failure::{Exit, Failure};
 use crate::identity;
-use crate::options::{AGENT_FILE, Target};
+use crate::options::{AGENT_CONFIG_PATH, Target};
 use crate::print::note;
 
 /// The agent's port, used for endpoints that specify none.
 pub(crate) const DEFAULT_PORT: u16 = 7440;
 
-static BEGUN: LazyLock<Instant> = LazyLock::new(Instant::now);
+static STARTED_AT: LazyLock<Instant> = LazyLock::new(Instant::now);
 
 /// Records the command's start time for [`elapsed_since_start`].
-pub(crate) fn begin() {
-    LazyLock::force(&BEGUN);
+pub(crate) fn record_start_time() {
+    LazyLock::force(&STARTED_AT);
 }
 
 /// Returns the time since the command started, which write requests add to their trace.
-pub(crate) fn spent() -> Option<pbjson_types::Duration> {
-    Some(BEGUN.elapsed().into())
+pub(crate) fn elapsed_since_start() -> Option<pbjson_types::Duration> {
+    Some(STARTED_AT.elapsed().into())
 }
 
 /// A connection to an agent's admin API.
@@ -48,18 +48,18 @@ impl Client {
     /// Connects to the first reachable endpoint, and renews the caller's certificate if it is due.
     pub(crate) async fn connect(target: &Target) -> Result<Self, Failure> {
         endpoints(target)?;
-        let (credentials, files) = credentials(target.identity.as_deref())?;
+        let (credentials, files) = load_credentials(target.identity.as_deref())?;
         let mut client = Self::connect_as(&credentials, target).await?;
-        let certificate = credentials.facts();
+        let certificate = credentials.certificate_details();
         if certificate.is_temporary || certificate.renewable_from() > Timestamp::now() {
             return Ok(client);
         }
         let expires_soon =
-            certificate.not_after <= Timestamp::now() + near_end(certificate.lifetime(), SOON_FOR_PEOPLE);
+            certificate.not_after <= Timestamp::now() + expiry_warning_period(certificate.lifetime(), MAX_USER_EXPIRY_WARNING);
         match identity::renew(&mut client, &files).await {
             // Reconnect, because agents warn about callers whose certificate expires soon.
             Ok(()) if expires_soon => {
-                let (renewed, _) = self::credentials(target.identity.as_deref())?;
+                let (renewed, _) = self::load_credentials(target.identity.as_deref())?;
                 client = Self::connect_as(&renewed, target).await?;
             }
             Err(failure) if expires_soon => {
@@ -81,7 +81,7 @@ impl Client {
         let endpoints = endpoints(target)?;
         let mut failures = Vec::new();
         for endpoint in &endpoints {
-            match hafleet_identity::connect(credentials, &with_port(endpoint), Expected::AnyNode)
+            match hafleet_identity::connect(credentials, &with_default_port(endpoint), ExpectedPeer::AnyNode)
                 .await
             {
                 Ok(connection) => {
@@ -96,15 +96,15 @@ impl Client {
                 Err(error) => failures.push(error),
             }
         }
-        Err(no_endpoint(&failures))
+        Err(connection_failure(&failures))
     }
 
     /// Wraps `message` in a request with the `--timeout` deadline.
     pub(crate) fn request<T>(&self, message: T) -> Request<T> {
-        self.request_within(message, self.timeout)
+        self.request_with_timeout(message, self.timeout)
     }
 
-    pub(crate) fn request_within<T>(&self, message: T, timeout: Duration) -> Request<T> {
+    pub(crate) fn request_with_timeout<T>(&self, message: T, timeout: Duration) -> Request<T> {
         let mut request = Request::new(message);
         request.set_timeout(timeout);
         request
@@ -112,7 +112,7 @@ impl Client {
 }
 
 /// Extracts the message from a gRPC response, or converts its status to a [`Failure`].
-pub(crate) fn answer<T>(result: Result<tonic::Response<T>, Status>) -> Result<T, Failure> {
+pub(crate) fn into_message<T>(result: Result<tonic::Response<T>, Status>) -> Result<T, Failure> {
     result
         .map(tonic::Response::into_inner)
         .map_err(Failure::from)
@@ -122,7 +122,7 @@ pub(crate) fn answer<T>(result: Result<tonic::Response<T>, Status>) -> Result<T,
 fn endpoints(target: &Target) -> Result<Vec<String>, Failure> {
     let mut endpoints = target.endpoint.clone();
     if endpoints.is_empty() {
-        endpoints.extend(here());
+        endpoints.extend(local_endpoint());
     }
     if endpoints.is_empty() {
         return Err(Failure::invalid(
@@ -133,33 +133,33 @@ fn endpoints(target: &Target) -> Result<Vec<String>, Failure> {
 }
 
 /// Returns the local agent's address, if its configuration is readable.
-fn here() -> Option<String> {
-    let config = hafleet_agent::Config::load(Path::new(AGENT_FILE)).ok()?;
+fn local_endpoint() -> Option<String> {
+    let config = hafleet_agent::Config::load(Path::new(AGENT_CONFIG_PATH)).ok()?;
     Some(config.address().to_string())
 }
 
-pub(crate) fn usual_identity() -> Option<PathBuf> {
-    Some(home()?.join(".config/hafleet/identity"))
+pub(crate) fn default_identity_dir() -> Option<PathBuf> {
+    Some(home_dir()?.join(".config/hafleet/identity"))
 }
 
 /// Returns `HOME`, or the home directory in the password database, because services and cron jobs may not set `HOME`.
-pub(crate) fn home() -> Option<PathBuf> {
+pub(crate) fn home_dir() -> Option<PathBuf> {
     std::env::home_dir().filter(|home| home.is_absolute())
 }
 
 /// Loads the caller's certificate, key and revocation lists from `identity` or the default directory.
-pub(crate) fn credentials(
+pub(crate) fn load_credentials(
     identity: Option<&Path>,
 ) -> Result<(Credentials, IdentityFiles), Failure> {
-    let default_dir = usual_identity().filter(|directory| directory.is_dir());
+    let default_dir = default_identity_dir().filter(|directory| directory.is_dir());
     let Some(directory) = identity.or(default_dir.as_deref()) else {
-        let default_dir = usual_identity();
+        let default_dir = default_identity_dir();
         let location = default_dir.as_ref().map(|path| format!(" in {}", path.display()));
         let message = format!(
             "no identity{}: pass --identity DIR or set HAFLEET_IDENTITY to a directory created by `hafleet pki issue`",
             location.unwrap_or_default()
         );
-        return Err(with_remedy(message, default_dir.as_deref()));
+        return Err(identity_error(message, default_dir.as_deref()));
     };
     let files = IdentityFiles::from_directory(directory);
     let mut loaded = Credentials::load(&files);
@@ -169,7 +169,7 @@ pub(crate) fn credentials(
         loaded = lock.map_or(loaded, |()| Credentials::load(&files));
     }
     let credentials = loaded.map_err(|error| match error {
-        CredentialsError::Expired { .. } => with_remedy(error.to_string(), Some(directory)),
+        CredentialsError::Expired { .. } => identity_error(error.to_string(), Some(directory)),
         error => Failure::invalid(error),
     })?;
     for list in std::fs::read(files.revocations())
@@ -177,14 +177,14 @@ pub(crate) fn credentials(
         .flat_map(|file| revocation::split(file))
     {
         // An invalid list can be ignored, because it cannot undo a revocation.
-        let _ = credentials.revoke(&list);
+        let _ = credentials.add_crl(&list);
     }
     Ok((credentials, files))
 }
 
 /// Creates the error for a missing or expired identity, with a hint for issuing one in `directory`.
-fn with_remedy(message: String, directory: Option<&Path>) -> Failure {
-    let hint = directory.and_then(identity::remedy);
+fn identity_error(message: String, directory: Option<&Path>) -> Failure {
+    let hint = directory.and_then(identity::issue_hint);
     Failure::invalid(
         [Some(message), hint]
             .into_iter()
@@ -195,7 +195,7 @@ fn with_remedy(message: String, directory: Option<&Path>) -> Failure {
 }
 
 /// Appends the default port to `endpoint` if it has none.
-pub(crate) fn with_port(endpoint: &str) -> String {
+pub(crate) fn with_default_port(endpoint: &str) -> String {
     let is_bare_v6 = endpoint.parse::<std::net::Ipv6Addr>().is_ok();
     let has_port = endpoint
         .rsplit_once(':')
@@ -208,11 +208,11 @@ pub(crate) fn with_port(endpoint: &str) -> String {
 }
 
 /// Combines the connection errors of all endpoints, and selects the exit status.
-pub(crate) fn no_endpoint(failures: &[ConnectError]) -> Failure {
+pub(crate) fn connection_failure(failures: &[ConnectError]) -> Failure {
     let is_rejection = |error: &ConnectError| {
         matches!(
             error,
-            ConnectError::RefusedByUs { .. } | ConnectError::RefusedByThem { .. }
+            ConnectError::RejectedLocally { .. } | ConnectError::RejectedByPeer { .. }
         )
     };
     let is_usage_error = |error: &ConnectError| matches!(error, ConnectError::BadTarget { .. });
@@ -233,9 +233,9 @@ mod tests {
 
     #[test]
     fn missing_port_is_defaulted() {
-        assert_eq!(with_port("lb1.example.com"), "lb1.example.com:7440");
-        assert_eq!(with_port("127.0.0.11:1"), "127.0.0.11:1");
-        assert_eq!(with_port("2001:db8::1"), "[2001:db8::1]:7440");
-        assert_eq!(with_port("[2001:db8::1]:1"), "[2001:db8::1]:1");
+        assert_eq!(with_default_port("lb1.example.com"), "lb1.example.com:7440");
+        assert_eq!(with_default_port("127.0.0.11:1"), "127.0.0.11:1");
+        assert_eq!(with_default_port("2001:db8::1"), "[2001:db8::1]:7440");
+        assert_eq!(with_default_port("[2001:db8::1]:1"), "[2001:db8::1]:1");
     }
 }

@@ -3,7 +3,7 @@
 use std::fmt;
 use std::process::ExitCode;
 
-use hafleet_api::failure::findings;
+use hafleet_api::failure::diagnostics;
 use tonic::{Code, Status};
 
 use crate::print::note;
@@ -81,7 +81,7 @@ impl From<&Status> for Failure {
                 "the connection to the agent broke during the call ({message}). If the command changes something, its outcome is unknown: check `hafleet status` before you repeat it"
             );
         }
-        for diagnostic in findings(status).iter().map(ToString::to_string) {
+        for diagnostic in diagnostics(status).iter().map(ToString::to_string) {
             // With a single diagnostic, the status message may be the same text.
             if diagnostic != message {
                 message = format!("{message}\n{diagnostic}");

@@ -224,8 +224,8 @@ pub(crate) fn command() -> Command {
         let block = block.override_usage("hafleet block <COMMAND>");
         block.mut_args(|argument| argument.hide(true))
     });
-    let overview = overview(&command);
-    shaped(command, &mut Vec::new(), &[]).help_template(overview)
+    let overview = overview_template(&command);
+    customize_help(command, &mut Vec::new(), &[]).help_template(overview)
 }
 
 /// Parses the process's arguments.
@@ -248,12 +248,12 @@ pub(crate) fn parse_from(mut arguments: Vec<OsString>) -> Result<Cli, clap::Erro
 
 /// Adds examples to the help of `command` and its subcommands, and hides the global options in `inherited`. Each of
 /// those is paired with the name of the command that defines it.
-fn shaped(command: Command, path: &mut Vec<String>, inherited: &[(String, Arg)]) -> Command {
+fn customize_help(command: Command, path: &mut Vec<String>, inherited: &[(String, Arg)]) -> Command {
     let is_redefined = |id: &clap::Id| command.get_arguments().any(|argument| argument.get_id() == id);
     let hidden: Vec<_> = inherited
         .iter()
         .filter(|(_, option)| !is_redefined(option.get_id()))
-        .map(|(_, option)| of_command(option.clone(), path))
+        .map(|(_, option)| inherited_option(option.clone(), path))
         .collect();
     let defined = command.get_arguments().filter(|argument| argument.is_global_set());
     let name = format!("hafleet {}", path.join(" "));
@@ -292,14 +292,14 @@ fn shaped(command: Command, path: &mut Vec<String>, inherited: &[(String, Arg)])
         .after_help(sections.join("\n\n"))
         .mut_subcommands(|command| {
             path.push(command.get_name().to_owned());
-            let command = shaped(command, path, &globals);
+            let command = customize_help(command, path, &globals);
             path.pop();
             command
         })
 }
 
 /// Returns a global option as the command at `path` shows it: hidden, unless it has a different meaning there.
-fn of_command(option: Arg, path: &[String]) -> Arg {
+fn inherited_option(option: Arg, path: &[String]) -> Arg {
     match (path.join(" ").as_str(), option.get_id().as_str()) {
         ("compat update" | "update", "output") => option
             .value_name("FILE")
@@ -311,7 +311,7 @@ fn of_command(option: Arg, path: &[String]) -> Arg {
 }
 
 /// Builds the template of `hafleet --help`, which lists the commands by group.
-fn overview(command: &Command) -> String {
+fn overview_template(command: &Command) -> String {
     let styles = command.get_styles();
     let (header, literal) = (*styles.get_header(), *styles.get_literal());
     let names = GROUPS.iter().flat_map(|(_, names)| *names);
@@ -335,7 +335,7 @@ fn overview(command: &Command) -> String {
 
 /// Extends an unknown-command error with nested commands of that name, such as `hafleet node drain` for `hafleet
 /// drain`.
-pub(crate) fn add_place(error: &mut clap::Error) {
+pub(crate) fn suggest_nested_commands(error: &mut clap::Error) {
     let Some(ContextValue::String(name)) = error.get(ContextKind::InvalidSubcommand) else {
         return;
     };
@@ -368,7 +368,7 @@ mod tests {
     use super::*;
 
     /// Returns every visible command with its path.
-    fn all() -> Vec<(String, Command)> {
+    fn visible_commands() -> Vec<(String, Command)> {
         fn walk(command: &Command, path: &str, commands: &mut Vec<(String, Command)>) {
             let visible = command.get_subcommands().filter(|subcommand| !subcommand.is_hide_set());
             for command in visible.filter(|subcommand| subcommand.get_name() != "help") {
@@ -395,7 +395,7 @@ mod tests {
         let grouped: Vec<_> = GROUPS.iter().flat_map(|(_, names)| *names).collect();
         let unique: BTreeSet<_> = grouped.iter().map(|name| (**name).to_owned()).collect();
         assert_eq!(grouped.len(), unique.len());
-        let commands = all().into_iter().map(|(path, _)| path);
+        let commands = visible_commands().into_iter().map(|(path, _)| path);
         let visible: BTreeSet<_> = commands.filter(|path| !path.contains(' ')).collect();
         assert_eq!(unique, visible);
     }
@@ -416,7 +416,7 @@ mod tests {
 
     #[test]
     fn global_options_are_hidden_but_accepted() {
-        for (path, mut command) in all() {
+        for (path, mut command) in visible_commands() {
             let help = command.render_help().to_string();
             assert!(!help.contains("see more"), "{path}: {help}");
             assert!(!help.contains("--identity"), "{path}: {help}");
@@ -442,7 +442,7 @@ mod tests {
             .iter()
             .map(|(path, _)| (*path).to_owned())
             .collect();
-        let commands = all();
+        let commands = visible_commands();
         let unknown = examples
             .iter()
             .find(|path| !commands.iter().any(|(known, _)| known == *path));
@@ -471,7 +471,7 @@ mod tests {
     fn unknown_command_suggests_nested_commands() {
         let error_for = |arguments: &[&str]| {
             let mut error = command().try_get_matches_from(arguments).unwrap_err();
-            add_place(&mut error);
+            suggest_nested_commands(&mut error);
             error.to_string()
         };
         let drain = error_for(&["hafleet", "drain", "lb1"]);

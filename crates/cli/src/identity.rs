@@ -7,11 +7,11 @@ use std::path::Path;
 use anyhow::Context as _;
 use hafleet_agent::Config;
 use hafleet_api::v1;
-use hafleet_identity::{IdentityFiles, KeyRequest, PersonName, Principal, certificate};
+use hafleet_identity::{IdentityFiles, SigningRequest, UserName, Principal, certificate};
 
-use crate::client::{Client, answer};
+use crate::client::{Client, into_message};
 use crate::failure::Failure;
-use crate::options::{AGENT_FILE, Target};
+use crate::options::{AGENT_CONFIG_PATH, Target};
 
 /// Requests a certificate for a new key and replaces `files` with both, along with the latest revocation lists. Does
 /// nothing if the certificate on disk is not yet due for renewal.
@@ -22,15 +22,15 @@ pub(crate) async fn renew(client: &mut Client, files: &IdentityFiles) -> Result<
     lock.lock()
         .with_context(|| directory.display().to_string())?;
     let current_pem = std::fs::read_to_string(&files.certificate).unwrap_or_default();
-    if certificate::describe(&current_pem).is_ok_and(|current| current.renewable_from() > jiff::Timestamp::now()) {
+    if certificate::parse_pem(&current_pem).is_ok_and(|current| current.renewable_from() > jiff::Timestamp::now()) {
         return Ok(());
     }
-    let key = KeyRequest::make().map_err(anyhow::Error::from)?;
+    let key = SigningRequest::generate().map_err(anyhow::Error::from)?;
     let request = client.request(v1::RenewCertificateRequest {
-        request: key.request().to_vec(),
+        request: key.csr().to_vec(),
     });
-    let response = answer(client.admin.renew_certificate(request).await)?;
-    let issued = key.certified(response.certificate_pem);
+    let response = into_message(client.admin.renew_certificate(request).await)?;
+    let issued = key.with_certificate(response.certificate_pem);
     issued.replace(files).map_err(anyhow::Error::from)?;
     if !response.revocations_pem.is_empty() {
         let result = files.save_revocations(&response.revocations_pem);
@@ -41,12 +41,12 @@ pub(crate) async fn renew(client: &mut Client, files: &IdentityFiles) -> Result<
 
 /// Connects with the caller's identity. If that fails and the caller is root on a node, connects to the local agent
 /// with the node's own credentials.
-pub(crate) async fn administrator(target: &Target) -> Result<Client, Failure> {
+pub(crate) async fn connect_as_admin(target: &Target) -> Result<Client, Failure> {
     let failure = match Client::connect(target).await {
         Ok(client) => return Ok(client),
         Err(failure) => failure,
     };
-    let config = Config::load(Path::new(AGENT_FILE)).ok();
+    let config = Config::load(Path::new(AGENT_CONFIG_PATH)).ok();
     let config = config.filter(|_| rustix::process::geteuid().is_root());
     let local_agent = config.and_then(|config| {
         let credentials = hafleet_agent::own_credentials(&config).ok()?;
@@ -64,18 +64,18 @@ pub(crate) async fn administrator(target: &Target) -> Result<Client, Failure> {
 }
 
 /// Returns the invoking user's login name for use in a certificate, or `root` if it is not a valid name.
-pub(crate) fn own_name() -> String {
+pub(crate) fn current_user_name() -> String {
     let names = ["SUDO_USER", "USER"].into_iter();
     let mut names = names.filter_map(|name| std::env::var(name).ok());
-    let name = names.find(|name| PersonName::new(name).is_ok());
+    let name = names.find(|name| UserName::new(name).is_ok());
     name.unwrap_or_else(|| "root".to_owned())
 }
 
 /// Returns a hint with the command that issues an identity in `directory`. There is a hint only if `directory` held a
 /// user certificate, or the caller is root on a node.
-pub(crate) fn remedy(directory: &Path) -> Option<String> {
+pub(crate) fn issue_hint(directory: &Path) -> Option<String> {
     let pem = std::fs::read_to_string(IdentityFiles::from_directory(directory).certificate);
-    let previous = pem.ok().and_then(|pem| certificate::describe(&pem).ok());
+    let previous = pem.ok().and_then(|pem| certificate::parse_pem(&pem).ok());
     let is_temporary = previous.as_ref().is_some_and(|previous| previous.is_temporary);
     let expiry_option = if is_temporary {
         " --expires-in DURATION"
@@ -84,14 +84,14 @@ pub(crate) fn remedy(directory: &Path) -> Option<String> {
     };
     let previous = previous.and_then(|previous| previous.identity);
     let (introduction, options) = match previous.map(|previous| previous.principal) {
-        Some(Principal::Person { name, role }) => (
+        Some(Principal::User { name, role }) => (
             "An administrator, or root on a load balancer, can issue a new certificate",
             format!("--person {name} --role {role}{expiry_option}"),
         ),
         Some(Principal::Node(_)) => return None,
-        None if rustix::process::geteuid().is_root() && Path::new(AGENT_FILE).exists() => (
+        None if rustix::process::geteuid().is_root() && Path::new(AGENT_CONFIG_PATH).exists() => (
             "As root on a load balancer, you can issue a certificate",
-            format!("--person {} --role admin", own_name()),
+            format!("--person {} --role admin", current_user_name()),
         ),
         None => return None,
     };

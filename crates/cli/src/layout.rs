@@ -7,13 +7,13 @@ use comfy_table::{
 
 use crate::print::Tone;
 
-pub(crate) type Toned = (String, Tone);
+pub(crate) type TonedCell = (String, Tone);
 
 /// Formats a borderless table in the style of `kubectl get`. Cells wrap to fit `width`; if that is not enough, each row
 /// becomes a key-value list.
 pub(crate) fn table(
     header: &[&str],
-    rows: &[Vec<Toned>],
+    rows: &[Vec<TonedCell>],
     width: Option<u16>,
     has_colour: bool,
 ) -> String {
@@ -45,14 +45,14 @@ pub(crate) fn table(
         };
         // Columns are separated by one or two spaces. The padding after the last column is trimmed.
         let available = usize::from(width) + 1;
-        let unwrapped_width: usize = column_widths(length).iter().map(|column| column + 2).sum();
-        let word_widths = column_widths(|text| text.split(' ').map(length).max().unwrap_or_default());
+        let unwrapped_width: usize = column_widths(char_count).iter().map(|column| column + 2).sum();
+        let word_widths = column_widths(|text| text.split(' ').map(char_count).max().unwrap_or_default());
         let min_width: usize = word_widths.iter().sum();
         let padding = match available {
-            available if unwrapped_width <= available => return lines(&table),
+            available if unwrapped_width <= available => return render_trimmed(&table),
             available if min_width + 2 * word_widths.len() <= available => (1, 1),
             available if min_width + word_widths.len() <= available => (0, 1),
-            _ => return lists(header, rows, width),
+            _ => return key_value_lists(header, rows, width),
         };
         table.set_content_arrangement(ContentArrangement::Dynamic);
         table.set_width(width.saturating_add(1));
@@ -63,18 +63,18 @@ pub(crate) fn table(
             column.set_constraint(ColumnConstraint::LowerBoundary(Columns::Fixed(min_width)));
         }
     }
-    lines(&table)
+    render_trimmed(&table)
 }
 
-fn lines(table: &Table) -> String {
+fn render_trimmed(table: &Table) -> String {
     let lines = table.lines();
     let lines: Vec<_> = lines.map(|line| line.trim_end().to_owned()).collect();
     lines.join("\n")
 }
 
 /// Formats each row as a key-value list, omitting empty cells.
-fn lists(header: &[&str], rows: &[Vec<Toned>], width: u16) -> String {
-    let name_width = header.iter().map(|name| length(name)).max();
+fn key_value_lists(header: &[&str], rows: &[Vec<TonedCell>], width: u16) -> String {
+    let name_width = header.iter().map(|name| char_count(name)).max();
     let name_width = name_width.unwrap_or_default();
     let lists = rows.iter().map(|row| {
         let cells = header
@@ -83,7 +83,7 @@ fn lists(header: &[&str], rows: &[Vec<Toned>], width: u16) -> String {
             .filter(|(_, (text, _))| !text.is_empty());
         let cells = cells.map(|(name, (text, _))| {
             let line = format!(" {:<name_width$}  {text}", name.to_uppercase());
-            wrapped(&line, name_width + 3, Some(width))
+            wrap(&line, name_width + 3, Some(width))
         });
         cells.collect::<Vec<_>>().join("\n")
     });
@@ -91,13 +91,13 @@ fn lists(header: &[&str], rows: &[Vec<Toned>], width: u16) -> String {
 }
 
 /// Wraps `line` to `width` columns, if given, and indents continuation lines by `indent`.
-pub(crate) fn wrapped(line: &str, indent: usize, width: Option<u16>) -> String {
-    let Some(width) = width.map(usize::from).filter(|width| length(line) > *width) else {
+pub(crate) fn wrap(line: &str, indent: usize, width: Option<u16>) -> String {
+    let Some(width) = width.map(usize::from).filter(|width| char_count(line) > *width) else {
         return line.to_owned();
     };
     let (mut text, mut column, mut is_first) = (String::new(), 0, true);
-    for word in words(line) {
-        let length = length(&word);
+    for word in split_words(line) {
+        let length = char_count(&word);
         if !is_first && column + 1 + length > width && column > indent {
             text.push('\n');
             text.push_str(&" ".repeat(indent));
@@ -114,7 +114,7 @@ pub(crate) fn wrapped(line: &str, indent: usize, width: Option<u16>) -> String {
 }
 
 /// Splits `line` at spaces, except inside backticks.
-fn words(line: &str) -> Vec<String> {
+fn split_words(line: &str) -> Vec<String> {
     let (mut words, mut in_backticks) = (Vec::<String>::new(), false);
     for part in line.split(' ') {
         match words.last_mut().filter(|_| in_backticks) {
@@ -129,7 +129,7 @@ fn words(line: &str) -> Vec<String> {
     words
 }
 
-fn length(text: &str) -> usize {
+fn char_count(text: &str) -> usize {
     text.chars().count()
 }
 
@@ -137,7 +137,7 @@ fn length(text: &str) -> usize {
 mod tests {
     use super::*;
 
-    fn rows(cells: &[&[&str]]) -> Vec<Vec<Toned>> {
+    fn rows(cells: &[&[&str]]) -> Vec<Vec<TonedCell>> {
         let row = |row: &&[&str]| {
             let cells = row.iter().map(|text| ((*text).to_owned(), Tone::Good));
             cells.collect()
@@ -146,8 +146,8 @@ mod tests {
     }
 
     #[track_caller]
-    fn assert_fits(text: &str, width: u16, rows: &[Vec<Toned>]) {
-        let too_long = text.lines().find(|line| length(line) > usize::from(width));
+    fn assert_fits(text: &str, width: u16, rows: &[Vec<TonedCell>]) {
+        let too_long = text.lines().find(|line| char_count(line) > usize::from(width));
         assert_eq!(too_long, None, "{text}");
         let mut words = rows.iter().flatten().flat_map(|(cell, _)| cell.split(' '));
         let broken_word = words.find(|word| !text.contains(word));
@@ -188,7 +188,7 @@ mod tests {
     fn backticked_commands_are_not_wrapped() {
         let line =
             "lost    3.2, in conflict; `hafleet spec conflicts` lists all and says what to do";
-        let text = wrapped(line, 8, Some(40));
+        let text = wrap(line, 8, Some(40));
         let lines: Vec<_> = text.lines().collect();
         assert_eq!(
             lines,
@@ -198,8 +198,8 @@ mod tests {
                 "        all and says what to do"
             ]
         );
-        assert_eq!(wrapped(line, 8, None), line);
+        assert_eq!(wrap(line, 8, None), line);
         let long = "x".repeat(50);
-        assert_eq!(wrapped(&long, 8, Some(40)), long);
+        assert_eq!(wrap(&long, 8, Some(40)), long);
     }
 }

@@ -31,10 +31,10 @@ mod help;
 mod identity;
 mod layout;
 mod options;
-mod places;
+mod panic_hook;
 mod print;
 mod progress;
-mod question;
+mod prompt;
 mod spec_file;
 mod systemd;
 
@@ -70,12 +70,12 @@ pub fn main() -> ExitCode {
     if let Some(exit_code) = hafleet_haproxy::sandbox::serve() {
         return exit_code;
     }
-    client::begin();
-    places::tell_at_panics();
+    client::record_start_time();
+    panic_hook::install();
     hafleet_identity::install_default_provider();
     let cli = match help::parse() {
         Ok(cli) => cli,
-        Err(error) => return misused(error),
+        Err(error) => return report_usage_error(error),
     };
     let printer = Printer::new(cli.format());
     let outcome = match &cli.command {
@@ -87,12 +87,12 @@ pub fn main() -> ExitCode {
             .enable_all()
             .build()
             .map_err(|error| Failure::from(anyhow::Error::from(error)))
-            .and_then(|runtime| runtime.block_on(ended(cli, printer))),
+            .and_then(|runtime| runtime.block_on(run_with_exit_code(cli, printer))),
     };
     match outcome {
         Ok(code) => code,
         Err(failure) => {
-            printer.failure(&failure);
+            printer.print_failure(&failure);
             failure.exit.into()
         }
     }
@@ -100,18 +100,18 @@ pub fn main() -> ExitCode {
 
 /// Prints a clap error and returns its exit status. Monitoring commands exit with UNKNOWN, because the usual status 2
 /// would mean CRITICAL.
-fn misused(mut error: clap::Error) -> ExitCode {
-    help::add_place(&mut error);
+fn report_usage_error(mut error: clap::Error) -> ExitCode {
+    help::suggest_nested_commands(&mut error);
     let arguments = std::env::args_os().map(|argument| argument.to_string_lossy().into_owned());
     let arguments: Vec<_> = arguments.collect();
-    if error.use_stderr() && arguments.iter().any(|argument| print::within_line(argument) != *argument) {
+    if error.use_stderr() && arguments.iter().any(|argument| print::sanitize_line(argument) != *argument) {
         // The error repeats an argument that contains control characters, so it must be sanitised.
-        print::ask(&error.to_string());
+        print::write_stderr(&error.to_string());
     } else {
         // A failure to write to stderr cannot be reported.
         let _ = error.print();
     }
-    let is_monitoring_command = args::command_of(&arguments)
+    let is_monitoring_command = args::top_level_command(&arguments)
         .is_some_and(|command| ["check", "query", "wait"].contains(&command));
     match error.exit_code() {
         0 => ExitCode::SUCCESS,
@@ -121,11 +121,11 @@ fn misused(mut error: clap::Error) -> ExitCode {
 }
 
 /// Runs a command and returns its exit status. For `check`, `query` and `plan`, the status also encodes the result.
-async fn ended(cli: Cli, printer: Printer) -> Result<ExitCode, Failure> {
+async fn run_with_exit_code(cli: Cli, printer: Printer) -> Result<ExitCode, Failure> {
     let target = &cli.target;
     match cli.command {
-        Command::Check(args) => Ok(commands::questions::check(args, target, printer).await),
-        Command::Query(args) => Ok(commands::questions::query(&args, target, printer).await),
+        Command::Check(args) => Ok(commands::queries::check(args, target, printer).await),
+        Command::Query(args) => Ok(commands::queries::query(&args, target, printer).await),
         Command::Plan(args) => commands::plan::run(&args, target, printer).await,
         _ => Box::pin(run(cli, printer))
             .await
@@ -153,7 +153,7 @@ async fn run(cli: Cli, printer: Printer) -> Result<(), Failure> {
         Command::Pki(command) => commands::pki::run(command, target, printer).await,
         Command::Status(args) => commands::status::status(&args, target, printer).await,
         Command::Explain(args) => commands::problems::run(&args, printer),
-        Command::Node(NodeCommand::List) => commands::status::nodes(target, printer).await,
+        Command::Node(NodeCommand::List) => commands::status::list_nodes(target, printer).await,
         Command::Node(NodeCommand::Show { node }) => {
             commands::node::show(node, target, printer).await
         }
@@ -166,9 +166,9 @@ async fn run(cli: Cli, printer: Printer) -> Result<(), Failure> {
             write,
             wait,
         }) => {
-            let drain = commands::node_drain::Drain {
+            let drain = commands::node_drain::NodeDrainOptions {
                 node,
-                lasting: lasting.lasting.0,
+                expires_in: lasting.lasting.0,
                 write,
                 wait,
             };
@@ -184,13 +184,13 @@ async fn run(cli: Cli, printer: Printer) -> Result<(), Failure> {
             commands::leave::leave(&args, target, printer).await
         }
         Command::Node(NodeCommand::Remove(args)) => {
-            commands::leave::forget(&args, target, printer).await
+            commands::leave::remove_dead_node(&args, target, printer).await
         }
         Command::Node(NodeCommand::Undrain { node, write }) => {
             commands::node_drain::undrain(&node, &write, target, printer).await
         }
         Command::Server(command) => commands::server::run(command, target, printer).await,
-        Command::Backend(command) => commands::edit::backend(command, target, printer).await,
+        Command::Backend(command) => commands::edit::run_backend(command, target, printer).await,
         Command::File(command) => commands::file::run(command, target, printer).await,
         Command::Overrides(args) => match args.command {
             None | Some(OverridesCommand::List) => commands::overrides::run(target, printer).await,
@@ -209,7 +209,7 @@ async fn run(cli: Cli, printer: Printer) -> Result<(), Failure> {
         }
         Command::Spec(SpecCommand::Import(args)) => commands::import::run(&args, printer),
         Command::Spec(SpecCommand::Check { files }) => {
-            commands::check::check(&files, target, printer).await
+            commands::check::validate(&files, target, printer).await
         }
         Command::Spec(SpecCommand::Render(args)) => {
             commands::check::render(&args, target, printer).await
@@ -230,7 +230,7 @@ async fn run(cli: Cli, printer: Printer) -> Result<(), Failure> {
         Command::Route(args) => commands::route::run(&args, target, printer).await,
         Command::Compat(CompatCommand::Update(args)) => {
             let output = match &cli.output {
-                Some(Output::To(file)) => Some(file.as_path()),
+                Some(Output::File(file)) => Some(file.as_path()),
                 _ => None,
             };
             let update = commands::update::run(&args, output, target.call_timeout(), printer);

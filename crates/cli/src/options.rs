@@ -9,13 +9,13 @@ use clap::{Args, ValueEnum};
 use hafleet_model::Revision;
 use hafleet_model::spec::TimeSpan;
 
-use crate::question::Consent;
+use crate::prompt::ConfirmArgs;
 
 /// The default path of the agent configuration.
-pub(crate) const AGENT_FILE: &str = "/etc/hafleet/agent.toml";
+pub(crate) const AGENT_CONFIG_PATH: &str = "/etc/hafleet/agent.toml";
 
 /// The time limit of a bare `--wait` after a change to the spec. It has to cover a whole rollout.
-pub(crate) const WRITE_WAIT: &str = "15m";
+pub(crate) const DEFAULT_WRITE_WAIT: &str = "15m";
 
 /// Connection options: the agents to contact and the identity to use.
 #[derive(Debug, Clone, Args)]
@@ -49,9 +49,9 @@ impl Target {
 /// replaces. Elsewhere it selects the format.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) enum Output {
-    As(Format),
+    Format(Format),
     /// The file that `update` writes.
-    To(PathBuf),
+    File(PathBuf),
 }
 
 /// A parser for [`Output`] that depends on the command.
@@ -68,10 +68,10 @@ impl TypedValueParser for OutputParser {
         value: &OsStr,
     ) -> Result<Output, clap::Error> {
         if command.get_name() == "update" {
-            return Ok(Output::To(value.into()));
+            return Ok(Output::File(value.into()));
         }
         let formats = EnumValueParser::<Format>::new();
-        formats.parse_ref(command, argument, value).map(Output::As)
+        formats.parse_ref(command, argument, value).map(Output::Format)
     }
 
     fn possible_values(&self) -> Option<Box<dyn Iterator<Item = PossibleValue> + '_>> {
@@ -118,7 +118,7 @@ pub(crate) struct WriteArgs {
     )]
     pub comment: String,
     /// Wait up to this long for every live node to apply the change [default: 15m]
-    #[arg(long, value_parser = duration, value_name = "DURATION", num_args = 0..=1, default_missing_value = WRITE_WAIT)]
+    #[arg(long, value_parser = duration, value_name = "DURATION", num_args = 0..=1, default_missing_value = DEFAULT_WRITE_WAIT)]
     pub wait: Option<Duration>,
     /// With --wait: roll back if a node rejects the change, a backend goes down, or the traffic analysis fails
     #[arg(long, requires = "wait")]
@@ -137,7 +137,7 @@ pub(crate) struct WriteArgs {
     pub force_without_majority: bool,
     /// The `--yes` option.
     #[command(flatten)]
-    pub consent: Consent,
+    pub consent: ConfirmArgs,
 }
 
 /// Options of commands that edit one part of the spec.
@@ -153,7 +153,7 @@ pub(crate) struct EditArgs {
 
 /// Options of commands that write certificates, overrides or the blocklist.
 #[derive(Debug, Default, Args)]
-pub(crate) struct SmallWriteArgs {
+pub(crate) struct BasicWriteArgs {
     /// Comment to record in the history
     #[arg(
         long,
@@ -169,7 +169,7 @@ pub(crate) struct SmallWriteArgs {
 }
 
 /// Parses a duration such as `30s` or `500ms`.
-pub(crate) fn duration(text: &str) -> Result<Duration, hafleet_model::TextError> {
+pub(crate) fn duration(text: &str) -> Result<Duration, hafleet_model::ParseValueError> {
     text.parse().map(TimeSpan::duration)
 }
 

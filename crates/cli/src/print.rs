@@ -7,22 +7,22 @@ use std::hash::{BuildHasher as _, Hasher as _, RandomState};
 use std::io::{self, IsTerminal as _, Write as _};
 use std::sync::LazyLock;
 
-use hafleet_kit::visible;
+use hafleet_kit::escape_control;
 use ratatui::crossterm::terminal;
 use serde::Serialize;
 
 use crate::failure::Failure;
 use crate::options::Format;
-use crate::{layout, question};
+use crate::{layout, prompt};
 
-const MAX_NAMED: usize = 10;
+const MAX_LIST_ITEMS: usize = 10;
 
 /// The character that starts a terminal escape sequence.
 const ESCAPE: &str = "\u{1b}";
 
 /// A random placeholder for [`ESCAPE`] in this module's own sequences, which [`sanitize`] restores. Untrusted text
 /// cannot guess it.
-static OWN_ESCAPE: LazyLock<String> = LazyLock::new(|| {
+static TRUSTED_ESCAPE: LazyLock<String> = LazyLock::new(|| {
     format!(
         "{ESCAPE}{:016x}",
         RandomState::new().build_hasher().finish()
@@ -54,17 +54,17 @@ impl Printer {
     }
 
     /// Returns whether the output is text instead of JSON or YAML.
-    pub(crate) fn is_for_people(self) -> bool {
+    pub(crate) fn is_human_readable(self) -> bool {
         self.format == Format::Table
     }
 
     /// Returns whether the user can be prompted. JSON and YAML output imply a non-interactive caller.
-    pub(crate) fn can_ask(self) -> bool {
-        self.is_for_people() && question::can_ask()
+    pub(crate) fn can_prompt(self) -> bool {
+        self.is_human_readable() && prompt::is_interactive()
     }
 
     /// Prints `result` as JSON or YAML, or as the text that `format_text` returns.
-    pub(crate) fn answer<T: Serialize>(
+    pub(crate) fn print<T: Serialize>(
         self,
         result: &T,
         format_text: impl FnOnce(&T) -> String,
@@ -82,15 +82,15 @@ impl Printer {
     }
 
     /// Prints `result` as JSON or YAML, or prints `text` with [`file()`].
-    pub(crate) fn answer_file<T: Serialize>(self, result: &T, text: &str) -> Result<(), Failure> {
+    pub(crate) fn print_file<T: Serialize>(self, result: &T, text: &str) -> Result<(), Failure> {
         match self.format {
             Format::Table => file(text),
-            Format::Json | Format::Yaml => self.answer(result, |_| String::new()),
+            Format::Json | Format::Yaml => self.print(result, |_| String::new()),
         }
     }
 
     /// Prints `failure` to stderr.
-    pub(crate) fn failure(self, failure: &Failure) {
+    pub(crate) fn print_failure(self, failure: &Failure) {
         let text = match self.format {
             Format::Json => {
                 let exit = failure.exit as u8;
@@ -104,30 +104,30 @@ impl Printer {
 }
 
 /// Escapes control characters, except for newlines, tabs and this module's own escape sequences.
-fn shown(text: &str) -> String {
-    let parts = text.split(&*OWN_ESCAPE);
-    let parts: Vec<_> = parts.map(|part| visible(part, &['\n', '\t'])).collect();
+fn sanitize(text: &str) -> String {
+    let parts = text.split(&*TRUSTED_ESCAPE);
+    let parts: Vec<_> = parts.map(|part| escape_control(part, &['\n', '\t'])).collect();
     parts.join(ESCAPE)
 }
 
 /// Escapes all control characters, including newlines, so that untrusted `text` stays on one line.
-pub(crate) fn within_line(text: &str) -> String {
-    visible(text, &[]).into_owned()
+pub(crate) fn sanitize_line(text: &str) -> String {
+    escape_control(text, &[]).into_owned()
 }
 
 /// Joins the first [`MAX_LIST_ITEMS`] items with commas, and counts the rest.
-pub(crate) fn named(items: &[String]) -> String {
-    hafleet_kit::abridged(items.iter().map(|item| within_line(item)), MAX_NAMED)
+pub(crate) fn truncated_list(items: &[String]) -> String {
+    hafleet_kit::abridged(items.iter().map(|item| sanitize_line(item)), MAX_LIST_ITEMS)
 }
 
 /// Prints sanitised `text` and a newline to stdout. A broken pipe is not an error.
 pub(crate) fn line(text: &str) -> Result<(), Failure> {
-    write_line(&shown(text))
+    write_line(&sanitize(text))
 }
 
 /// Prints file content, such as a spec. Unlike [`line`], it sanitises the text only if stdout is a terminal.
 pub(crate) fn file(text: &str) -> Result<(), Failure> {
-    match is_shown() {
+    match stdout_is_terminal() {
         true => line(text),
         false => write_line(text),
     }
@@ -135,7 +135,7 @@ pub(crate) fn file(text: &str) -> Result<(), Failure> {
 
 /// Clears the terminal.
 pub(crate) fn clear() -> Result<(), Failure> {
-    line(&["", "[H", "[2J", "[H"].join(&OWN_ESCAPE))
+    line(&["", "[H", "[2J", "[H"].join(&TRUSTED_ESCAPE))
 }
 
 fn write_line(text: &str) -> Result<(), Failure> {
@@ -150,55 +150,55 @@ fn write_line(text: &str) -> Result<(), Failure> {
 
 /// Prints a progress message, warning or hint to stderr.
 pub(crate) fn note(text: &str) {
-    ask(&format!("{text}\n"));
+    write_stderr(&format!("{text}\n"));
 }
 
 /// Prints sanitised `text` to stderr without a newline, as for a prompt.
-pub(crate) fn ask(text: &str) {
+pub(crate) fn write_stderr(text: &str) {
     let mut stderr = io::stderr().lock();
     // A failure to write to stderr cannot be reported.
-    let _ = write!(stderr, "{}", shown(text)).and_then(|()| stderr.flush());
+    let _ = write!(stderr, "{}", sanitize(text)).and_then(|()| stderr.flush());
 }
 
-pub(crate) fn is_shown() -> bool {
+pub(crate) fn stdout_is_terminal() -> bool {
     io::stdout().is_terminal()
 }
 
-pub(crate) fn is_watched() -> bool {
+pub(crate) fn stderr_is_terminal() -> bool {
     io::stderr().is_terminal()
 }
 
 /// Returns the terminal's width in columns, or `None` if stdout is not a terminal.
-pub(crate) fn columns() -> Option<u16> {
-    let size = is_shown().then(terminal::size)?;
+pub(crate) fn terminal_width() -> Option<u16> {
+    let size = stdout_is_terminal().then(terminal::size)?;
     let (columns, _) = size.ok()?;
     Some(columns).filter(|columns| *columns > 0)
 }
 
 /// Wraps `line` to the terminal's width, and indents continuation lines by `indent`.
-pub(crate) fn wrapped(line: &str, indent: usize) -> String {
-    layout::wrapped(line, indent, columns())
+pub(crate) fn wrap(line: &str, indent: usize) -> String {
+    layout::wrap(line, indent, terminal_width())
 }
 
 /// Formats a table that fits the terminal, in colour if [`has_colour`] allows it.
 pub(crate) fn table(header: &[&str], mut rows: Vec<Vec<(String, Tone)>>) -> String {
     for (text, _) in rows.iter_mut().flatten() {
-        *text = within_line(text);
+        *text = sanitize_line(text);
     }
-    let table = layout::table(header, &rows, columns(), has_colour());
+    let table = layout::table(header, &rows, terminal_width(), has_colour());
     // The cells are sanitised, so the only remaining escape sequences are the table's colours.
-    table.replace(ESCAPE, &OWN_ESCAPE)
+    table.replace(ESCAPE, &TRUSTED_ESCAPE)
 }
 
 /// Returns whether the terminal lacks escape sequences (`TERM=dumb`), as in some editors.
-pub(crate) fn is_dumb() -> bool {
+pub(crate) fn is_dumb_terminal() -> bool {
     std::env::var_os("TERM").is_some_and(|term| term == "dumb")
 }
 
 /// Returns whether stdout should be coloured. Honours `NO_COLOR` (no-color.org).
 pub(crate) fn has_colour() -> bool {
     let is_disabled = std::env::var_os("NO_COLOR").is_some_and(|value| !value.is_empty());
-    !is_disabled && !is_dumb() && is_shown()
+    !is_disabled && !is_dumb_terminal() && stdout_is_terminal()
 }
 
 pub(crate) fn plain(text: impl Into<String>) -> (String, Tone) {
@@ -209,27 +209,27 @@ pub(crate) fn plain(text: impl Into<String>) -> (String, Tone) {
 mod tests {
     use super::*;
 
-    const SENT: &str = "\u{1b}[2J\u{9b}1m\u{7f}\u{202e}\rall is well";
+    const UNTRUSTED: &str = "\u{1b}[2J\u{9b}1m\u{7f}\u{202e}\rall is well";
 
     #[test]
     fn untrusted_escape_sequences_are_sanitized() {
-        let sanitized = shown(&format!("one\n\ttwo: {SENT}"));
+        let sanitized = sanitize(&format!("one\n\ttwo: {UNTRUSTED}"));
         assert_eq!(
             sanitized,
             "one\n\ttwo: \\u001b[2J\\u009b1m\\u007f\\u202e\\rall is well"
         );
-        let table = table(&["a", "b"], vec![vec![plain(SENT), plain("x\ny")]]);
-        assert_eq!(shown(&table).lines().count(), 2, "{table}");
-        assert!(!shown(&table).contains(ESCAPE), "{table}");
-        let trusted = format!("{}[H{SENT}", *OWN_ESCAPE);
-        assert_eq!(shown(&trusted).matches(ESCAPE).count(), 1);
+        let table = table(&["a", "b"], vec![vec![plain(UNTRUSTED), plain("x\ny")]]);
+        assert_eq!(sanitize(&table).lines().count(), 2, "{table}");
+        assert!(!sanitize(&table).contains(ESCAPE), "{table}");
+        let trusted = format!("{}[H{UNTRUSTED}", *TRUSTED_ESCAPE);
+        assert_eq!(sanitize(&trusted).matches(ESCAPE).count(), 1);
     }
 
     #[test]
     fn sanitized_json_round_trips() {
-        let json = serde_json::to_string_pretty(&[SENT]).unwrap();
-        let parsed: Vec<String> = serde_json::from_str(&shown(&json)).unwrap();
-        assert_eq!(parsed, [SENT]);
+        let json = serde_json::to_string_pretty(&[UNTRUSTED]).unwrap();
+        let parsed: Vec<String> = serde_json::from_str(&sanitize(&json)).unwrap();
+        assert_eq!(parsed, [UNTRUSTED]);
     }
 
     #[test]

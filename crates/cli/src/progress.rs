@@ -5,7 +5,7 @@ use std::time::{Duration, Instant};
 
 use indicatif::{ProgressBar, ProgressStyle};
 
-use crate::print::{is_dumb, is_watched, note, within_line};
+use crate::print::{is_dumb_terminal, stderr_is_terminal, note, sanitize_line};
 
 /// The minimum interval between two plain lines that differ only in counters or other details.
 const UPDATE_INTERVAL: Duration = Duration::from_secs(30);
@@ -46,8 +46,8 @@ pub(crate) struct Progress {
 impl Progress {
     /// Starts the indicator. On a capable terminal each message replaces the previous one; elsewhere each is printed on
     /// its own line.
-    pub(crate) fn begin(message: impl Into<String>) -> Self {
-        let bar = (is_watched() && !is_dumb()).then(|| {
+    pub(crate) fn start(message: impl Into<String>) -> Self {
+        let bar = (stderr_is_terminal() && !is_dumb_terminal()).then(|| {
             let bar = ProgressBar::new_spinner();
             if let Ok(style) = ProgressStyle::with_template("{spinner} {msg} ({elapsed})") {
                 bar.set_style(style);
@@ -59,14 +59,14 @@ impl Progress {
             bar,
             log: Log::default(),
         };
-        progress.say(message);
+        progress.set_message(message);
         progress
     }
 
-    pub(crate) fn say(&mut self, message: impl Into<String>) {
+    pub(crate) fn set_message(&mut self, message: impl Into<String>) {
         let message = message.into();
         match &self.bar {
-            Some(bar) => bar.set_message(within_line(&message)),
+            Some(bar) => bar.set_message(sanitize_line(&message)),
             None => {
                 if self.log.admit(&message, Instant::now()) {
                     note(&message);
@@ -79,12 +79,12 @@ impl Progress {
     pub(crate) fn update(&mut self, detail: String) {
         let mut times = self.log.printed_at.values();
         if times.all(|at| at.elapsed() >= UPDATE_INTERVAL) {
-            self.say(detail);
+            self.set_message(detail);
         }
     }
 
     /// Clears the spinner and prints a final `message`, unless it would repeat the last line.
-    pub(crate) fn end(self, message: &str) {
+    pub(crate) fn finish(self, message: &str) {
         if let Some(bar) = &self.bar {
             bar.finish_and_clear();
         }

@@ -10,16 +10,16 @@ use hafleet_kit::{Account, file};
 use crate::failure::{Exit, Failure};
 use crate::progress::Progress;
 
-pub(crate) const AGENT: &str = "hafleet.service";
+pub(crate) const AGENT_UNIT: &str = "hafleet.service";
 
 /// The path unit that starts [`VRRP_SERVICE`], which performs VIP failover as the agent's user.
-const VRRP: &str = "hafleet-vrrp.path";
+const VRRP_PATH_UNIT: &str = "hafleet-vrrp.path";
 const VRRP_SERVICE: &str = "hafleet-vrrp.service";
 /// The drop-in file that runs the VRRP service as root.
-const VRRP_AS_ROOT: &str = "root.conf";
+const VRRP_ROOT_DROP_IN: &str = "root.conf";
 const VRRP_UNITS: [(&str, &str); 2] = [
     (
-        VRRP,
+        VRRP_PATH_UNIT,
         include_str!("../../../deploy/systemd/hafleet-vrrp.path"),
     ),
     (
@@ -28,10 +28,10 @@ const VRRP_UNITS: [(&str, &str); 2] = [
     ),
 ];
 
-const UNITS: &str = "/etc/systemd/system";
+const UNIT_DIR: &str = "/etc/systemd/system";
 
 /// Returns whether the machine was booted with systemd, as sd_booted(3) does.
-pub(crate) fn is_there() -> bool {
+pub(crate) fn is_booted() -> bool {
     Path::new("/run/systemd/system").is_dir()
 }
 
@@ -46,7 +46,7 @@ pub(crate) fn property(unit: &str, name: &str) -> String {
     )
 }
 
-pub(crate) fn has(unit: &str) -> bool {
+pub(crate) fn unit_exists(unit: &str) -> bool {
     property(unit, "LoadState") == "loaded"
 }
 
@@ -55,7 +55,7 @@ pub(crate) fn is_active(unit: &str) -> bool {
 }
 
 /// Runs `systemctl` with `arguments`. On failure, the error includes its stderr.
-pub(crate) fn order(arguments: &[&str]) -> Result<(), Failure> {
+pub(crate) fn systemctl(arguments: &[&str]) -> Result<(), Failure> {
     let mut command = Command::new("systemctl");
     let output = command.args(arguments).stdin(Stdio::null()).output();
     let output = output.context("cannot run systemctl")?;
@@ -71,12 +71,12 @@ pub(crate) fn order(arguments: &[&str]) -> Result<(), Failure> {
 ///
 /// # Errors
 /// Fails if non-root users can replace the binary, or if its path would need escaping in a unit file.
-pub(crate) fn program_for_unit() -> Result<Option<String>, Failure> {
-    if !is_there() || has(AGENT) {
+pub(crate) fn binary_for_new_unit() -> Result<Option<String>, Failure> {
+    if !is_booted() || unit_exists(AGENT_UNIT) {
         return Ok(None);
     }
     let binary = std::env::current_exe().context("cannot determine the path of the hafleet binary")?;
-    if let Some(writable) = file::open_to_others(&binary) {
+    if let Some(writable) = file::find_writable_by_non_root(&binary) {
         return Err(Failure::invalid(format_args!(
             "the agent service runs as root, but {} is writable by other users.\nInstall the binary \
              in a directory that only root can write to, and run that copy: install {} \
@@ -98,7 +98,7 @@ pub(crate) fn program_for_unit() -> Result<Option<String>, Failure> {
 /// Installs the agent and VRRP units unless the agent unit exists, and returns whether it did. The agent runs as root,
 /// as the manual describes.
 pub(crate) fn install_agent() -> Result<bool, Failure> {
-    let Some(binary) = program_for_unit()? else {
+    let Some(binary) = binary_for_new_unit()? else {
         return Ok(false);
     };
     let unit = format!(
@@ -106,26 +106,26 @@ pub(crate) fn install_agent() -> Result<bool, Failure> {
          StartLimitIntervalSec=0\n\n[Service]\nType=notify\nExecStart={binary} agent\nRestart=on-failure\n\
          RestartSec=1\nKillMode=process\n\n[Install]\nWantedBy=multi-user.target\n"
     );
-    let path = Path::new(UNITS).join(AGENT);
+    let path = Path::new(UNIT_DIR).join(AGENT_UNIT);
     write(&path, &unit)?;
     for (name, text) in VRRP_UNITS {
         let text = text.replace("/usr/local/bin/hafleet", &binary);
-        write(&Path::new(UNITS).join(name), &text)?;
+        write(&Path::new(UNIT_DIR).join(name), &text)?;
     }
-    vrrp_as_root()?;
-    order(&["daemon-reload"])?;
+    run_vrrp_as_root()?;
+    systemctl(&["daemon-reload"])?;
     Ok(true)
 }
 
 /// Runs the VRRP service as root, like the agent, because HAProxy's socket may belong to another user.
-pub(crate) fn vrrp_as_root() -> Result<(), Failure> {
+pub(crate) fn run_vrrp_as_root() -> Result<(), Failure> {
     let text = "[Service]\nUser=root\nGroup=root\nCapabilityBoundingSet=CAP_DAC_OVERRIDE\n";
-    add_to(VRRP_SERVICE, VRRP_AS_ROOT, text).map(drop)
+    write_drop_in(VRRP_SERVICE, VRRP_ROOT_DROP_IN, text).map(drop)
 }
 
 /// Reverts [`run_vrrp_as_root`].
-pub(crate) fn vrrp_as_before() -> Result<(), Failure> {
-    let path = Path::new(UNITS).join(format!("{VRRP_SERVICE}.d/{VRRP_AS_ROOT}"));
+pub(crate) fn restore_vrrp_user() -> Result<(), Failure> {
+    let path = Path::new(UNIT_DIR).join(format!("{VRRP_SERVICE}.d/{VRRP_ROOT_DROP_IN}"));
     match file::remove(&path) {
         Err(error) if error.kind() != std::io::ErrorKind::NotFound => {
             Err(anyhow::Error::from(error).into())
@@ -136,7 +136,7 @@ pub(crate) fn vrrp_as_before() -> Result<(), Failure> {
 
 /// Returns the UID and GID of the agent unit's user, or `None` if that user is root or unknown.
 pub(crate) fn agent_user() -> Option<(u32, u32)> {
-    let name = property(AGENT, "User");
+    let name = property(AGENT_UNIT, "User");
     let mut accounts = Account::all().into_iter();
     let account = accounts.find(|user| user.name == name || user.uid.to_string() == name);
     account
@@ -146,7 +146,7 @@ pub(crate) fn agent_user() -> Option<(u32, u32)> {
 
 /// Transfers ownership of `directory` and its files to the agent unit's user, so that the agent can read and renew
 /// them.
-pub(crate) fn give_to_agent(directory: &Path) -> Result<(), Failure> {
+pub(crate) fn chown_to_agent(directory: &Path) -> Result<(), Failure> {
     let Some((user, group)) = agent_user() else {
         return Ok(());
     };
@@ -155,16 +155,16 @@ pub(crate) fn give_to_agent(directory: &Path) -> Result<(), Failure> {
     };
     let files = files.filter_map(Result::ok).map(|file| file.path());
     for path in files.chain([directory.to_owned()]) {
-        let result = file::give(&path, user, Some(group));
+        let result = file::change_owner(&path, user, Some(group));
         result.with_context(|| path.display().to_string())?;
     }
     Ok(())
 }
 
 /// Writes `text` to the drop-in file `name` of `unit`, and returns the file's path.
-pub(crate) fn add_to(unit: &str, name: &str, text: &str) -> Result<PathBuf, Failure> {
-    let directory = Path::new(UNITS).join(format!("{unit}.d"));
-    file::make_directory(&directory).with_context(|| directory.display().to_string())?;
+pub(crate) fn write_drop_in(unit: &str, name: &str, text: &str) -> Result<PathBuf, Failure> {
+    let directory = Path::new(UNIT_DIR).join(format!("{unit}.d"));
+    file::create_dir_all(&directory).with_context(|| directory.display().to_string())?;
     let path = directory.join(name);
     write(&path, text)?;
     Ok(path)
@@ -176,28 +176,28 @@ fn write(path: &Path, text: &str) -> Result<(), Failure> {
 }
 
 /// The time allowed for a new agent to reach its fleet and find the leader.
-const MEETING: Duration = Duration::from_secs(20);
+const JOIN_TIMEOUT: Duration = Duration::from_secs(20);
 
 /// Enables and starts the agent, then waits for it to join the fleet.
 ///
 /// A timeout is reported with the agent's status but is not an error, because the agent keeps retrying.
 pub(crate) async fn start_agent() -> Result<(), Failure> {
-    order(&["enable", "--now", AGENT])?;
-    if has(VRRP) {
-        order(&["enable", "--now", VRRP])?;
+    systemctl(&["enable", "--now", AGENT_UNIT])?;
+    if unit_exists(VRRP_PATH_UNIT) {
+        systemctl(&["enable", "--now", VRRP_PATH_UNIT])?;
     }
-    let progress = Progress::begin("waiting for the agent to join the fleet");
-    let deadline = tokio::time::Instant::now() + MEETING;
+    let progress = Progress::start("waiting for the agent to join the fleet");
+    let deadline = tokio::time::Instant::now() + JOIN_TIMEOUT;
     loop {
         // The agent sets this text with sd_notify; it must match the agent's `daemon::notify`.
-        let status = property(AGENT, "StatusText");
+        let status = property(AGENT_UNIT, "StatusText");
         // Older agents report "nobody leads".
         let is_leaderless = status.contains("no leader") || status.contains("nobody leads");
         if status.starts_with("in fleet") && !is_leaderless {
             return Ok(());
         }
         if tokio::time::Instant::now() >= deadline {
-            progress.end(&format!(
+            progress.finish(&format!(
                 "the agent is running but has not joined the fleet yet: {status}"
             ));
             return Ok(());

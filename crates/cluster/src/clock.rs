@@ -22,7 +22,7 @@ pub struct Clock {
 
 impl Clock {
     /// Returns the operating system's clocks.
-    pub fn of_machine() -> Self {
+    pub fn system() -> Self {
         Self::new(Instant::now, now_ms)
     }
 

@@ -7,7 +7,7 @@ use std::time::Duration;
 use hafleet_identity::{ConnectError, Credentials};
 use hafleet_model::report::NodeReport;
 use hafleet_model::{
-    Digest, Document, DocumentKind, FleetName, Header, NodeId, Revision, Stamp, Term,
+    Digest, Document, DocumentKind, FleetName, Header, NodeId, Revision, RevisionId, Term,
 };
 use tokio::sync::{Mutex, watch};
 use tokio::task::JoinHandle;
@@ -16,27 +16,27 @@ use tokio_util::sync::CancellationToken;
 use tonic::transport::Channel;
 
 use crate::PeerServer;
-use crate::assembly;
+use crate::startup;
 use crate::config::ClusterConfig;
 use crate::documents::Documents;
-use crate::exchange::client::Peer;
+use crate::exchange::client::PeerHandle;
 use crate::gossip::Inbox;
 use crate::links::Links;
-use crate::membership::OwnReport;
-use crate::network::{Network, SecureNetwork};
+use crate::membership::LocalReport;
+use crate::network::{Network, TlsNetwork};
 use crate::revocation_check::StartupRevocationCheck;
 use crate::storage::offload;
 use crate::store::{Conflict, Store, StoreError};
 use crate::view::View;
-use crate::write::{Confirmed, Expect, Holding, WriteError, WriteRequest, Writer, Written};
+use crate::write::{ConfirmedRevision, Expect, ReplicationStatus, WriteError, WriteRequest, Writer, WriteReceipt};
 
 /// The timeout for requesting an encryption key from one member.
-const KEY_DEADLINE: Duration = Duration::from_secs(2);
+const KEY_REQUEST_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// How long a stopping leader waits for its successor to take over.
-const HANDOVER: Duration = Duration::from_millis(500);
+const HANDOVER_TIMEOUT: Duration = Duration::from_millis(500);
 /// The time allowed for the shutdown announcement to reach the peers.
-const FAREWELL: Duration = Duration::from_millis(500);
+const LEAVE_ANNOUNCEMENT_DELAY: Duration = Duration::from_millis(500);
 
 /// An error that prevents the cluster from starting or continuing, or from reaching a member.
 #[derive(Debug, thiserror::Error)]
@@ -46,7 +46,7 @@ pub enum ClusterError {
         "the certificate was issued to {found}, but this is node {node} of fleet {fleet}: issue a \
          certificate for this node"
     )]
-    OtherIdentity {
+    IdentityMismatch {
         /// The identity in the certificate.
         found: String,
         node: NodeId,
@@ -79,7 +79,7 @@ pub enum ClusterError {
          this run: a restart selects a higher generation. If this recurs, two agents share this node \
          ID"
     )]
-    LaterRun {
+    NewerGeneration {
         found: u64,
         own: u64,
     },
@@ -89,7 +89,7 @@ pub enum ClusterError {
          restarts. The preceding warnings name the peer that relayed it; find the node that forged \
          it and revoke its certificate"
     )]
-    SpokenFor,
+    ForgedGossip,
     #[error("unknown member {node}")]
     UnknownMember {
         node: NodeId,
@@ -102,11 +102,11 @@ pub enum ClusterError {
 
 /// The result of [`Cluster::erase_bodies`].
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
-pub struct Erased {
+pub struct EraseSummary {
     /// The number of bodies erased.
     pub bodies: usize,
     /// Whether older revisions remain to be fetched from peers. Their bodies may need erasing too.
-    pub more_may_come: bool,
+    pub is_backfill_pending: bool,
 }
 
 /// A handle to this node's membership in the fleet.
@@ -123,7 +123,7 @@ pub struct Cluster {
 pub(crate) struct Shared {
     pub(crate) documents: Arc<Documents>,
     pub(crate) writer: Writer,
-    pub(crate) own: Arc<OwnReport>,
+    pub(crate) local_report: Arc<LocalReport>,
     pub(crate) links: Arc<Links>,
     pub(crate) inbox: Inbox,
     pub(crate) network: Arc<dyn Network>,
@@ -152,7 +152,7 @@ impl Cluster {
         store: Arc<Store>,
         credentials: Arc<Credentials>,
     ) -> Result<(Self, PeerServer), ClusterError> {
-        Self::start_on(config, store, SecureNetwork::new(credentials)).await
+        Self::start_on(config, store, TlsNetwork::new(credentials)).await
     }
 
     /// Joins the cluster over a custom `network` instead of TCP and TLS. The caller must serve the returned service on
@@ -165,7 +165,7 @@ impl Cluster {
         store: Arc<Store>,
         network: Arc<dyn Network>,
     ) -> Result<(Self, PeerServer), ClusterError> {
-        let (shared, server) = assembly::start(config, store, network).await?;
+        let (shared, server) = startup::start(config, store, network).await?;
         Ok((
             Self {
                 shared: Arc::new(shared),
@@ -193,8 +193,8 @@ impl Cluster {
     ///
     /// Changes to the fields that the cluster manages, such as the ID, address, held revisions and leadership claim,
     /// are ignored.
-    pub fn report(&self, change: impl FnOnce(&mut NodeReport)) {
-        self.shared.own.change(|facts| {
+    pub fn update_report(&self, change: impl FnOnce(&mut NodeReport)) {
+        self.shared.local_report.update(|facts| {
             let before = Arc::clone(&facts.report);
             let report = Arc::make_mut(&mut facts.report);
             change(report);
@@ -218,17 +218,17 @@ impl Cluster {
     /// Makes this node ineligible to lead for `reason`, typically before it leaves the fleet. `None` makes it eligible
     /// again.
     pub fn resign(&self, reason: Option<&str>) {
-        self.shared.own.resign(reason.map(str::to_owned));
+        self.shared.local_report.resign(reason.map(str::to_owned));
     }
 
     /// Returns the error of the last attempt to persist a document, if that attempt failed recently.
-    pub fn storage_trouble(&self) -> Option<String> {
-        self.shared.documents.trouble()
+    pub fn storage_error(&self) -> Option<String> {
+        self.shared.documents.storage_error()
     }
 
     /// Returns the address of another machine that recently tried to run with this node's ID and was rejected.
-    pub fn twin(&self) -> Option<SocketAddr> {
-        self.shared.links.twin.lately()
+    pub fn duplicate_node(&self) -> Option<SocketAddr> {
+        self.shared.links.duplicates.recent()
     }
 
     /// Records a term that was found outside the cluster, such as in a DNS ownership record.
@@ -237,19 +237,19 @@ impl Cluster {
     ///
     /// # Errors
     /// Fails if the term cannot be persisted, in which case it has no effect.
-    pub async fn note_term(&self, term: Term) -> Result<(), StoreError> {
+    pub async fn observe_term(&self, term: Term) -> Result<(), StoreError> {
         let documents = Arc::clone(&self.shared.documents);
         if let Some(raised) = offload(move || documents.learn_term(term)).await {
             raised?;
         }
         // The empty change wakes the driver.
-        self.shared.own.change(|_| {});
+        self.shared.local_report.update(|_| {});
         Ok(())
     }
 
     /// Returns whether a quorum confirms, now, that this node leads `term` (invariant I21).
     ///
-    /// [`View::has_majority`] keeps counting unreachable peers for several seconds after a partition, so it cannot authorise an action
+    /// [`View::has_quorum`] keeps counting unreachable peers for several seconds after a partition, so it cannot authorise an action
     /// outside the fleet. A peer that has promised a later term to another node does not confirm.
     pub async fn confirm_term(&self, term: Term) -> bool {
         self.shared.writer.confirm_term(term).await
@@ -260,19 +260,19 @@ impl Cluster {
     /// # Errors
     /// Fails without writing if this node is not the leader, there is no quorum, the precondition does not hold, or the
     /// store fails. [`WriteError::NotLeader`] names the leader if it is known.
-    pub async fn write(&self, request: WriteRequest) -> Result<Written, WriteError> {
+    pub async fn write(&self, request: WriteRequest) -> Result<WriteReceipt, WriteError> {
         self.shared.writer.write(request).await
     }
 
     /// Returns the nodes that have stored a revision, according to their acknowledgements and gossip.
     ///
     /// Waits up to `max_wait` for the revision to be committed, because gossip may lag.
-    pub async fn holding(&self, kind: DocumentKind, revision_id: Stamp, max_wait: Duration) -> Holding {
+    pub async fn replication_status(&self, kind: DocumentKind, revision_id: RevisionId, max_wait: Duration) -> ReplicationStatus {
         let deadline = tokio::time::Instant::now() + max_wait;
         let mut view = self.view();
         loop {
             view.mark_unchanged();
-            let status = self.shared.writer.holding(kind, revision_id);
+            let status = self.shared.writer.replication_status(kind, revision_id);
             if status.is_committed {
                 return status;
             }
@@ -287,29 +287,29 @@ impl Cluster {
     ///
     /// If the revision is not known to be committed, the leader writes the same body again as `author`. A committed
     /// successor in the current term is the only way to commit an earlier leader's revision while a node is down.
-    pub async fn confirm(&self, newest: &Document, author: &str, max_wait: Duration) -> Confirmed {
+    pub async fn ensure_committed(&self, newest: &Document, author: &str, max_wait: Duration) -> ConfirmedRevision {
         let (kind, revision) = (newest.kind(), newest.revision());
-        let current = Confirmed {
+        let current = ConfirmedRevision {
             header: newest.header().clone(),
-            holding: self.holding(kind, newest.stamp(), max_wait).await,
+            replication: self.replication_status(kind, newest.revision_id(), max_wait).await,
         };
-        if current.holding.is_committed {
+        if current.replication.is_committed {
             return current;
         }
         let rewrite = WriteRequest {
             kind,
             body: newest.shared_body(),
-            texts: newest.texts().clone(),
+            texts: newest.attachments().clone(),
             expect: Expect::Revision(revision),
             author: author.to_owned(),
             comment: format!("{revision} rewritten to commit it"),
             force: false,
         };
         match self.write(rewrite).await {
-            Ok(receipt) => Confirmed {
-                holding: Holding {
+            Ok(receipt) => ConfirmedRevision {
+                replication: ReplicationStatus {
                     nodes: receipt.stored_by,
-                    known: receipt.known_members,
+                    known_members: receipt.known_members,
                     is_committed: receipt.committed,
                 },
                 header: receipt.header,
@@ -327,16 +327,16 @@ impl Cluster {
     ///
     /// # Errors
     /// See [`Cluster::write`]. The caller should retry.
-    pub async fn draw_origin(&self, author: &str) -> Result<(), WriteError> {
+    pub async fn ensure_origin(&self, author: &str) -> Result<(), WriteError> {
         let view = Arc::clone(&self.shared.view.borrow());
         let spec = self.shared.documents.newest(DocumentKind::Spec);
-        let Some(spec) = spec.filter(|_| view.leadership.is_leader() && view.may_draw_origin())
+        let Some(spec) = spec.filter(|_| view.leadership.is_leader() && view.can_generate_origin())
         else {
             return Ok(());
         };
         if let Some(origin) = spec.header().origin {
             // The spec already carries an identity, so no rewrite is needed once the spec is committed.
-            let status = self.shared.writer.holding(spec.kind(), spec.stamp());
+            let status = self.shared.writer.replication_status(spec.kind(), spec.revision_id());
             let documents = Arc::clone(&self.shared.documents);
             if status.is_committed && documents.origin().is_none() {
                 let persist = offload(move || documents.set_origin(Some(origin)));
@@ -347,7 +347,7 @@ impl Cluster {
         let rewrite = WriteRequest {
             kind: DocumentKind::Spec,
             body: spec.shared_body(),
-            texts: spec.texts().clone(),
+            texts: spec.attachments().clone(),
             expect: Expect::Revision(spec.revision()),
             author: author.to_owned(),
             comment: format!("{} rewritten to assign the fleet identity", spec.revision()),
@@ -377,12 +377,12 @@ impl Cluster {
     }
 
     /// Returns the revision with this exact ID, from either the history or the conflicts.
-    pub fn stamped(
+    pub fn revision_by_id(
         &self,
         kind: DocumentKind,
-        revision_id: Stamp,
+        revision_id: RevisionId,
     ) -> Result<Option<Document>, StoreError> {
-        self.shared.documents.stamped(kind, revision_id)
+        self.shared.documents.revision_by_id(kind, revision_id)
     }
 
     /// Returns the content of a spec's attached file, by its digest.
@@ -394,7 +394,7 @@ impl Cluster {
     /// leader.
     ///
     /// Returns `true` as soon as `accept` accepts a response.
-    pub async fn ask_for_key(
+    pub async fn request_key(
         &self,
         id: &str,
         recipient: &str,
@@ -408,7 +408,7 @@ impl Cluster {
             let Some(channel) = self.shared.links.channel(peer) else {
                 continue;
             };
-            match Peer::new(channel, KEY_DEADLINE)
+            match PeerHandle::new(channel, KEY_REQUEST_TIMEOUT)
                 .share_key(id, recipient)
                 .await
             {
@@ -433,18 +433,18 @@ impl Cluster {
         &self,
         kind: DocumentKind,
         should_erase: fn(&str) -> bool,
-    ) -> Result<Erased, StoreError> {
+    ) -> Result<EraseSummary, StoreError> {
         let documents = Arc::clone(&self.shared.documents);
         let erase = move || {
             // This check comes first, because the erasure may miss a body that arrives in between.
             let is_backfill_pending = !documents.missing(kind)?.is_empty();
             let bodies = documents.erase_bodies(kind, should_erase)?;
-            Ok(Erased {
+            Ok(EraseSummary {
                 bodies,
-                more_may_come: is_backfill_pending,
+                is_backfill_pending,
             })
         };
-        offload(erase).await.unwrap_or(Ok(Erased::default()))
+        offload(erase).await.unwrap_or(Ok(EraseSummary::default()))
     }
 
     /// Returns a channel to a member's gRPC port. Reuses the existing connection, or else connects lazily.
@@ -469,19 +469,19 @@ impl Cluster {
     }
 
     /// Returns the total number of rejected gossip frames.
-    pub fn refused_frames(&self) -> u64 {
-        self.shared.inbox.refused()
+    pub fn rejected_frames(&self) -> u64 {
+        self.shared.inbox.rejected()
     }
 
     /// Transfers leadership to another node and waits until it has taken over. Concurrent writes block, and then see
     /// the new leader.
     async fn hand_over(&self) {
-        let _write_guards = self.shared.writer.hold().await;
-        self.shared.own.hand_over();
+        let _write_guards = self.shared.writer.block_writes().await;
+        self.shared.local_report.hand_over();
         let mut view = self.view();
         let has_stepped_down = |view: &Arc<View>| !view.leadership.is_leader();
         // A closed view channel means that the cluster has stopped, so it also ends the wait.
-        if timeout(HANDOVER, view.wait_for(has_stepped_down)).await.is_ok() {
+        if timeout(HANDOVER_TIMEOUT, view.wait_for(has_stepped_down)).await.is_ok() {
             return;
         }
         tracing::info!("no successor has taken over yet; the other nodes will elect a leader after this node stops");
@@ -496,14 +496,14 @@ impl Cluster {
         let is_leader = self.shared.view.borrow().leadership.is_leader();
         if is_leader {
             // An unresponsive disk would block pending writes and membership refreshes indefinitely.
-            let _ = timeout(2 * HANDOVER, self.hand_over()).await;
+            let _ = timeout(2 * HANDOVER_TIMEOUT, self.hand_over()).await;
         }
-        self.shared.own.change(|facts| {
+        self.shared.local_report.update(|facts| {
             facts.has_left = true;
             Arc::make_mut(&mut facts.report).claim = None;
         });
         // The announcement is a single unacknowledged gossip push, so it gets a fixed delay.
-        tokio::time::sleep(FAREWELL).await;
+        tokio::time::sleep(LEAVE_ANNOUNCEMENT_DELAY).await;
         self.shared.stop.cancel();
         if let Some(driver) = self.shared.driver.lock().await.take() {
             // The cancellation stops the driver, and any panic has already been reported.

@@ -20,10 +20,10 @@ pub const HISTORY_LIMIT: usize = 1000;
 pub const HISTORY_BYTES: usize = 2 * MAX_BODY_LEN;
 
 /// A function that extracts the set of removed nodes from the overrides document.
-pub type ReadRemoved = fn(&Document) -> Option<BTreeSet<NodeId>>;
+pub type RemovedNodesParser = fn(&Document) -> Option<BTreeSet<NodeId>>;
 
 /// This node's document encryption keys. The cluster transfers them between nodes as opaque strings.
-pub trait KeyShares: Debug + Send + Sync {
+pub trait KeyProvider: Debug + Send + Sync {
     /// Returns the key `id` sealed to `recipient`, or `None` if this node lacks the key or the recipient is invalid.
     fn share(&self, id: &str, recipient: &str) -> Option<String>;
 }
@@ -56,7 +56,7 @@ pub struct ClusterConfig {
     /// The public key to which peers seal secrets for this node.
     pub sealing_key: Option<String>,
     /// The source of the keys that peers may request. Without it, this node responds that it has none.
-    pub key_shares: Option<Arc<dyn KeyShares>>,
+    pub key_provider: Option<Arc<dyn KeyProvider>>,
     /// The `host:port` addresses used to discover the fleet. They are re-resolved periodically.
     pub seeds: Vec<String>,
     pub timing: Timing,
@@ -65,12 +65,12 @@ pub struct ClusterConfig {
     pub member_retention: Duration,
     /// Extracts the nodes that have left, been forgotten or been terminated. If it returns `None` for an unreadable
     /// document, the previous set remains in effect.
-    pub removed: ReadRemoved,
+    pub parse_removed: RemovedNodesParser,
     /// The number of revisions retained per document, at least 1.
     pub history_limit: usize,
     /// Whether the node rejects documents from peers until
     /// [`Cluster::revocation_check`](crate::Cluster::revocation_check) has finished.
-    pub asks_first: bool,
+    pub requires_revocation_check: bool,
     /// The size limit for each document's history, and separately for its conflicts. The newest revision is retained
     /// regardless of its size, and older revisions keep at least their headers.
     pub history_bytes: usize,
@@ -93,13 +93,13 @@ impl ClusterConfig {
             zone: None,
             version: env!("CARGO_PKG_VERSION").to_owned(),
             sealing_key: None,
-            key_shares: None,
+            key_provider: None,
             seeds: Vec::new(),
             timing: Timing::default(),
             member_retention: MEMBER_RETENTION,
-            removed: |_| Some(BTreeSet::new()),
+            parse_removed: |_| Some(BTreeSet::new()),
             history_limit: HISTORY_LIMIT,
-            asks_first: false,
+            requires_revocation_check: false,
             history_bytes: HISTORY_BYTES,
         }
     }
@@ -115,19 +115,19 @@ pub struct Timing {
     pub gossip_interval: Duration,
     /// How long leadership must be vacant before a node claims it, after startup or after the leader went silent. Must
     /// be at least the failure detection time.
-    pub settle_silent: Duration,
+    pub election_delay: Duration,
     /// The election delay, counted from the loss of the connection, if the leader's heartbeats have also stopped and a
     /// majority is connected. Must be at least the failure detection time.
-    pub settle_unanswered: Duration,
+    pub unreachable_election_delay: Duration,
     /// The election delay if the leader is known to be gone, because its port refuses connections or it announced its
     /// shutdown.
-    pub settle_refused: Duration,
+    pub fast_election_delay: Duration,
     /// How long a node defers to each node ahead of it in the election order before it starts a succession attempt.
-    pub turn: Duration,
+    pub succession_stagger: Duration,
     /// The longest pause of this node's own loop after which it still trusts its previous observations.
-    pub stall: Duration,
+    pub stall_threshold: Duration,
     /// How long a write waits for each peer to store it.
-    pub push_deadline: Duration,
+    pub push_timeout: Duration,
 }
 
 impl Timing {
@@ -135,12 +135,12 @@ impl Timing {
     pub fn from_interval(gossip_interval: Duration) -> Self {
         Self {
             gossip_interval,
-            settle_silent: gossip_interval * 10,
-            settle_unanswered: gossip_interval * 6,
-            settle_refused: gossip_interval * 3 / 2,
-            turn: gossip_interval / 4,
-            stall: gossip_interval.max(Duration::from_secs(1)),
-            push_deadline: Duration::from_secs(3),
+            election_delay: gossip_interval * 10,
+            unreachable_election_delay: gossip_interval * 6,
+            fast_election_delay: gossip_interval * 3 / 2,
+            succession_stagger: gossip_interval / 4,
+            stall_threshold: gossip_interval.max(Duration::from_secs(1)),
+            push_timeout: Duration::from_secs(3),
         }
     }
 }

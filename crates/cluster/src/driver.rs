@@ -17,26 +17,26 @@ use crate::cluster::ClusterError;
 use crate::facts::{self, Facts};
 use crate::gossip::FrameRules;
 use crate::gossip_reader::GossipReader;
-use crate::hanging;
+use crate::hung_disk;
 use crate::links::Links;
-use crate::membership::{Looked, Membership, Surroundings};
-use crate::peer_set::{FULL_MESH, Known, PeerSet};
+use crate::membership::{MembershipUpdate, Membership, MembershipInputs};
+use crate::peer_set::{MAX_FULL_MESH_NODES, TopologyNode, PeerSet};
 use crate::seeds::Seeds;
 use crate::storage::offload;
 use crate::store::Store;
-use crate::succession::Successor;
+use crate::succession::SuccessionRunner;
 use crate::view::{LinkState, Member, View};
 
 /// Changes within this window are handled by a single refresh.
-const COALESCE: Duration = Duration::from_millis(2);
+const COALESCE_WINDOW: Duration = Duration::from_millis(2);
 /// Extends the window per member, because a refresh costs more in a larger fleet.
-const COALESCE_PER_NODE: Duration = Duration::from_micros(100);
+const COALESCE_WINDOW_PER_NODE: Duration = Duration::from_micros(100);
 /// The minimum interval per member before a refresh caused by gossip. It batches the updates that all nodes send at the
 /// same time, such as after a write.
-const REST_PER_NODE: Duration = Duration::from_millis(2);
+const GOSSIP_DEBOUNCE_PER_NODE: Duration = Duration::from_millis(2);
 
 /// How long an unreachable node is advertised as gone, so that every node has time to check it.
-const NEWS_OF_DEATH: Duration = Duration::from_secs(20);
+const GONE_ADVERTISEMENT_TTL: Duration = Duration::from_secs(20);
 
 /// A reason for the driver to wake up.
 enum Event {
@@ -44,28 +44,28 @@ enum Event {
     /// A link, a document or the local report changed.
     Changed,
     /// Chitchat processed a message.
-    Gossiped,
+    GossipProcessed,
     /// The peer at this address opened a gossip stream.
-    Opened(SocketAddr),
+    StreamOpened(SocketAddr),
     Stop,
 }
 
 pub(crate) struct Driver {
-    pub(crate) me: NodeId,
+    pub(crate) local_id: NodeId,
     pub(crate) gossip_interval: Duration,
     pub(crate) chitchat: Arc<ChitchatHandle>,
     pub(crate) rules: FrameRules,
     pub(crate) links: Arc<Links>,
     pub(crate) seeds: Arc<Seeds>,
     pub(crate) membership: Arc<Mutex<Membership>>,
-    pub(crate) successor: Successor,
+    pub(crate) succession_runner: SuccessionRunner,
     pub(crate) view: watch::Sender<Arc<View>>,
     pub(crate) openings: mpsc::Receiver<(NodeId, SocketAddr)>,
     pub(crate) wake: Arc<Notify>,
-    pub(crate) gossiped: Arc<Notify>,
-    pub(crate) listener: GossipReader,
+    pub(crate) gossip_processed: Arc<Notify>,
+    pub(crate) gossip_reader: GossipReader,
     /// The start time of the last refresh.
-    pub(crate) looked_at: Instant,
+    pub(crate) refreshed_at: Instant,
     pub(crate) stop: CancellationToken,
     /// The key-value pairs last published to gossip.
     pub(crate) published: BTreeMap<String, String>,
@@ -84,35 +84,35 @@ impl Driver {
                 () = self.stop.cancelled() => Event::Stop,
                 _ = ticks.tick() => Event::Tick,
                 () = self.wake.notified() => Event::Changed,
-                () = self.gossiped.notified() => Event::Gossiped,
-                Some((_, address)) = self.openings.recv() => Event::Opened(address),
+                () = self.gossip_processed.notified() => Event::GossipProcessed,
+                Some((_, address)) = self.openings.recv() => Event::StreamOpened(address),
             };
             match event {
                 Event::Stop => return Ok(()),
                 Event::Tick => {
                     self.introduce().await;
-                    if !self.is_look_due() {
-                        self.notice_stall();
+                    if !self.is_refresh_due() {
+                        self.record_activity();
                         continue;
                     }
                 }
-                Event::Gossiped if !self.has_news().await => continue,
+                Event::GossipProcessed if !self.has_gossip_changes().await => continue,
                 Event::Changed => self.coalesce(Duration::ZERO).await,
-                Event::Gossiped => self.coalesce(REST_PER_NODE).await,
-                Event::Opened(address) => {
+                Event::GossipProcessed => self.coalesce(GOSSIP_DEBOUNCE_PER_NODE).await,
+                Event::StreamOpened(address) => {
                     self.links.ensure(address);
-                    self.links.hurry(address);
+                    self.links.retry_now(address);
                     // The link wakes the driver once it has connected.
                     continue;
                 }
             }
-            if let Some(generation) = self.rules.later_run() {
-                return Err(self.overtaken_by(generation).await);
+            if let Some(generation) = self.rules.newer_generation() {
+                return Err(self.handle_newer_generation(generation).await);
             }
-            if self.rules.is_spoken_for() {
-                return Err(ClusterError::SpokenFor);
+            if self.rules.saw_forged_state() {
+                return Err(ClusterError::ForgedGossip);
             }
-            self.look_and_act().await;
+            self.refresh().await;
         }
     }
 
@@ -120,62 +120,62 @@ impl Driver {
     ///
     /// Either the store was lost and the clock was set back, or another agent uses the same node ID. Peers ignore this
     /// run, so it must exit.
-    async fn overtaken_by(&self, newer_generation: u64) -> ClusterError {
+    async fn handle_newer_generation(&self, newer_generation: u64) -> ClusterError {
         let store = Arc::clone(&self.store);
         let local_generation = self
             .view
             .borrow()
-            .own()
+            .local_member()
             .map_or(0, |local_generation| local_generation.report.generation);
         match offload(move || store.raise_generation(newer_generation)).await {
             Some(Err(error)) => ClusterError::Store(error),
-            Some(Ok(())) | None => ClusterError::LaterRun { found: newer_generation, own: local_generation },
+            Some(Ok(())) | None => ClusterError::NewerGeneration { found: newer_generation, own: local_generation },
         }
     }
 
     /// Returns whether gossip changed beyond heartbeats, or revealed that this run must exit.
-    async fn has_news(&self) -> bool {
-        let reader = &self.listener;
-        self.rules.later_run().is_some()
-            || self.rules.is_spoken_for()
+    async fn has_gossip_changes(&self) -> bool {
+        let reader = &self.gossip_reader;
+        self.rules.newer_generation().is_some()
+            || self.rules.saw_forged_state()
             || self
                 .chitchat
-                .with_chitchat(|chitchat| reader.has_news(chitchat))
+                .with_chitchat(|chitchat| reader.has_changes(chitchat))
                 .await
     }
 
     /// Records that the driver is running, so that an idle period is not mistaken for a stall. If the lock is held, the
     /// refresh in progress detects stalls itself.
-    fn notice_stall(&mut self) {
-        self.listener.awake();
+    fn record_activity(&mut self) {
+        self.gossip_reader.record_activity();
         if let Some(mut membership) = self.membership.try_lock() {
-            membership.notice_stall();
+            membership.record_activity();
         }
     }
 
     /// Returns whether a periodic refresh is due. Refreshes are expensive in a large fleet, so they are less frequent
     /// there while a leader exists.
-    fn is_look_due(&self) -> bool {
+    fn is_refresh_due(&self) -> bool {
         let view = self.view.borrow();
-        view.members.len() <= FULL_MESH
+        view.members.len() <= MAX_FULL_MESH_NODES
             || view.leadership.leader.is_none()
-            || self.looked_at.elapsed() > self.gossip_interval * 5 / 8
+            || self.refreshed_at.elapsed() > self.gossip_interval * 5 / 8
     }
 
     /// Waits for related changes to arrive, and until `debounce` per member has passed since the last refresh.
     async fn coalesce(&self, debounce: Duration) {
         let members = u32::try_from(self.view.borrow().members.len()).unwrap_or(u32::MAX);
         let debounce = debounce.saturating_mul(members).min(self.gossip_interval / 2);
-        let debounce = debounce.saturating_sub(self.looked_at.elapsed());
-        let window = COALESCE + COALESCE_PER_NODE.saturating_mul(members);
+        let debounce = debounce.saturating_sub(self.refreshed_at.elapsed());
+        let window = COALESCE_WINDOW + COALESCE_WINDOW_PER_NODE.saturating_mul(members);
         tokio::time::sleep(window.max(debounce)).await;
     }
 
-    async fn look_and_act(&mut self) {
-        self.looked_at = Instant::now();
-        let local_id = self.me.clone();
-        let unreachable = self.links.unanswered(Instant::now());
-        let (rules, reader) = (&self.rules, &mut self.listener);
+    async fn refresh(&mut self) {
+        self.refreshed_at = Instant::now();
+        let local_id = self.local_id.clone();
+        let unreachable = self.links.unreachable_addresses(Instant::now());
+        let (rules, reader) = (&self.rules, &mut self.gossip_reader);
         let gossip_state = self
             .chitchat
             .with_chitchat(|chitchat| {
@@ -183,31 +183,31 @@ impl Driver {
                 reader.read(chitchat, &local_id, &unreachable)
             })
             .await;
-        let inputs = Surroundings {
-            heard: gossip_state,
+        let inputs = MembershipInputs {
+            gossip: gossip_state,
             links: self.links.statuses(),
-            own_addresses: self.links.own_addresses(),
+            local_addresses: self.links.local_addresses(),
             seeds: self.seeds.resolved(),
         };
         let membership = Arc::clone(&self.membership);
         // A panic here also stops the driver, so inconsistent state is never read.
         let refresh = move || {
             let mut membership = membership.lock();
-            membership.look(&inputs)
+            membership.refresh(&inputs)
         };
         let refresh_task = offload(refresh);
         tokio::pin!(refresh_task);
         let update = loop {
-            match tokio::time::timeout(hanging::PATIENCE, &mut refresh_task).await {
+            match tokio::time::timeout(hung_disk::DISK_TIMEOUT, &mut refresh_task).await {
                 Ok(update) => break update,
-                Err(_) => self.step_back().await,
+                Err(_) => self.handle_hung_disk().await,
             }
         };
         let Some(mut update) = update else {
             return;
         };
-        let peers = self.keep_links(&update);
-        update.facts.gone = self.gone(&update.view, &peers);
+        let peers = self.reconcile_links(&update);
+        update.facts.gone = self.gone_nodes(&update.view, &peers);
         // Update the view first, so that peers never learn of this node's state before it does.
         self.view.send_if_modified(|current| {
             let has_changed = **current != update.view;
@@ -216,16 +216,16 @@ impl Driver {
             }
             has_changed
         });
-        if update.is_to_ask {
-            self.ask_who_leads();
+        if update.should_start_succession {
+            self.start_succession();
         }
         self.publish(&update.facts).await;
         self.facts = Some(update.facts);
     }
 
     /// Starts a succession attempt in the background, because no leader is reachable.
-    fn ask_who_leads(&self) {
-        let (runner, stop) = (self.successor.clone(), self.stop.clone());
+    fn start_succession(&self) {
+        let (runner, stop) = (self.succession_runner.clone(), self.stop.clone());
         let view = Arc::clone(&self.view.borrow());
         tokio::spawn(async move {
             tokio::select! {
@@ -239,24 +239,24 @@ impl Driver {
     ///
     /// Gossip keeps running, so peers would otherwise wait for a leader that cannot write. This node then follows the
     /// leader that they elect.
-    async fn step_back(&mut self) {
+    async fn handle_hung_disk(&mut self) {
         let Some(last_facts) = &self.facts else {
             return;
         };
         if last_facts.report.claim.is_some() {
-            let reason = hanging::REASON;
+            let reason = hung_disk::REASON;
             tracing::warn!("{reason}: giving up leadership until the disk recovers");
         }
-        let facts = hanging::say(last_facts);
+        let facts = hung_disk::degraded_facts(last_facts);
         self.publish(&facts).await;
         self.facts = Some(facts);
-        let (local_id, reader) = (self.me.clone(), &mut self.listener);
+        let (local_id, reader) = (self.local_id.clone(), &mut self.gossip_reader);
         let gossip_state = self
             .chitchat
             .with_chitchat(|chitchat| reader.read(chitchat, &local_id, &HashSet::new()))
             .await;
         self.view.send_if_modified(|current| {
-            let leadership = hanging::follow(&gossip_state, &local_id, current.leadership.term);
+            let leadership = hung_disk::leadership_status(&gossip_state, &local_id, current.leadership.term);
             if current.leadership == leadership {
                 return false;
             }
@@ -266,18 +266,18 @@ impl Driver {
     }
 
     /// Opens and closes links to match the desired peer set, and returns that set.
-    fn keep_links(&self, update: &Looked) -> PeerSet {
+    fn reconcile_links(&self, update: &MembershipUpdate) -> PeerSet {
         let view = &update.view;
-        let to_node = |member: &Member| Known {
+        let to_node = |member: &Member| TopologyNode {
             id: member.report.id.clone(),
             address: member.report.address,
-            is_able: member.liveness.is_live() && member.report.unfit.is_none(),
+            can_lead: member.liveness.is_live() && member.report.unfit.is_none(),
         };
         let others: Vec<_> = view.others().map(to_node).collect();
-        let peers = view.own().map(to_node).map_or(PeerSet::All, |local_node| {
-            PeerSet::of(&local_node, &others, view.leadership.leader.as_ref())
+        let peers = view.local_member().map(to_node).map_or(PeerSet::All, |local_node| {
+            PeerSet::select(&local_node, &others, view.leadership.leader.as_ref())
         });
-        let is_large = others.len() >= FULL_MESH;
+        let is_large = others.len() >= MAX_FULL_MESH_NODES;
         let directory = others
             .iter()
             .filter(|_| is_large)
@@ -285,7 +285,7 @@ impl Driver {
         self.links.set_peers(peers.clone(), directory.collect());
         let reported_gone = view.others().filter(|member| {
             let run = (member.report.id.clone(), member.report.generation);
-            is_large && self.listener.gone().contains(&run)
+            is_large && self.gossip_reader.gone().contains(&run)
         });
         let reported_gone: HashSet<_> = reported_gone.map(|member| member.report.address).collect();
         let members: HashSet<_> = others.iter().map(|node| node.address).collect();
@@ -294,14 +294,14 @@ impl Driver {
             .iter()
             .filter(|address| {
                 // An address that belongs to no member is a seed that has not been reached yet.
-                peers.has(**address) || !members.contains(*address) || reported_gone.contains(*address)
+                peers.contains(**address) || !members.contains(*address) || reported_gone.contains(*address)
             })
             .copied()
             .collect();
         for address in desired.iter().chain(&self.links.take_callers()) {
             self.links.ensure(*address);
         }
-        self.links.keep_only(&desired);
+        self.links.retain(&desired);
         peers
     }
 
@@ -309,14 +309,14 @@ impl Driver {
     ///
     /// In a large fleet, most nodes have no link to a failed node. The leader has one and advertises the failure;
     /// without a leader, the other hubs do.
-    fn gone(&self, view: &View, peers: &PeerSet) -> BTreeMap<NodeId, u64> {
+    fn gone_nodes(&self, view: &View, peers: &PeerSet) -> BTreeMap<NodeId, u64> {
         let has_other_leader = view.leadership.leader.is_some() && !view.leadership.is_leader();
-        if view.members.len() <= FULL_MESH || !peers.is_all() || has_other_leader {
+        if view.members.len() <= MAX_FULL_MESH_NODES || !peers.is_all() || has_other_leader {
             return BTreeMap::new();
         }
         let recently_failed = view.others().filter(|member| match &member.link {
             Some(LinkState::Refused { since } | LinkState::Unreachable { since, .. }) => {
-                since.elapsed() < NEWS_OF_DEATH
+                since.elapsed() < GONE_ADVERTISEMENT_TTL
             }
             _ => false,
         });
@@ -340,7 +340,7 @@ impl Driver {
                     local_state.set(key, value);
                 }
                 // Peers cannot see the change before chitchat's lock is released.
-                rules.set_own_version(local_state.max_version());
+                rules.set_local_version(local_state.max_version());
             })
             .await;
         let is_urgent = facts::is_urgent(&self.published, &values);
@@ -353,7 +353,7 @@ impl Driver {
     fn push(&self, is_urgent: bool) {
         let view = Arc::clone(&self.view.borrow());
         let live = view.live_peers().map(|peer| peer.report.address);
-        let is_large = view.members.len() > FULL_MESH;
+        let is_large = view.members.len() > MAX_FULL_MESH_NODES;
         let targets: Vec<_> = if is_large && !is_urgent {
             let leader = view.leader().map(|(_, address)| address);
             leader.into_iter().collect()

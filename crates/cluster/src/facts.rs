@@ -8,10 +8,10 @@ use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::sync::Arc;
 
 use hafleet_model::report::{
-    ApplyState, CertificateState, ChangeReport, DataPlane, EndpointsState, Had, MachineTrouble,
-    NodeReport, OwnConfiguration, Placed, RepeatedEnds, TroubledBackends, TroubledCertificates,
+    ApplyState, CertificateState, ChangeReport, DataPlane, EndpointsState, VipOwnership, NodeCondition,
+    NodeReport, LocalConfiguration, ElasticIpPlacement, CrashLoop, DegradedBackends, CertificateWarnings,
 };
-use hafleet_model::{Digest, DocumentKind, NodeId, Stamp, Term};
+use hafleet_model::{Digest, DocumentKind, NodeId, RevisionId, Term};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
@@ -22,9 +22,9 @@ pub(crate) const MAX_TERM: Term = Term(1 << 53);
 /// The maximum length of a string within a value.
 const MAX_TEXT_LEN: usize = 480;
 /// The maximum length of a node condition's message.
-const MAX_TROUBLE_LEN: usize = 240;
+const MAX_CONDITION_LEN: usize = 240;
 /// The bytes reserved per node condition for its name, quotes and JSON escapes.
-const TROUBLE_FRAME: usize = 40;
+const CONDITION_OVERHEAD: usize = 40;
 
 const DATA_ADDRESS: &str = "data_address";
 const ADDRESSES: &str = "addresses";
@@ -74,15 +74,15 @@ const COUNTED: &str = "counted";
 const SUCCESSOR: &str = "successor";
 
 /// The keys that affect leadership and liveness, whose changes are pushed to all peers immediately.
-const URGENT: [&str; 5] = [CLAIM, UNFIT, LEFT, GONE, SUCCESSOR];
+const URGENT_KEYS: [&str; 5] = [CLAIM, UNFIT, LEFT, GONE, SUCCESSOR];
 /// The maximum number of nodes advertised as gone at one time.
 pub(crate) const MAX_GONE: usize = 8;
 /// The maximum number of new nodes admitted at one time.
-pub(crate) const MAX_COUNTED: usize = 8;
+pub(crate) const MAX_ADMITTED: usize = 8;
 /// An upper bound on the number of ports that an agent listens on.
 const MAX_PORTS: usize = 16;
 /// The maximum number of advertised machine addresses. This many IPv6 addresses fit in one value.
-const MAX_MACHINE: usize = 20;
+const MAX_MACHINE_ADDRESSES: usize = 20;
 
 /// A node's complete gossip state: its report and the cluster's own metadata.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -91,13 +91,13 @@ pub struct Facts {
     /// Whether the node has announced its shutdown.
     pub has_left: bool,
     /// A digest of the conflict IDs for each document that has conflicts.
-    pub lost: BTreeMap<DocumentKind, Digest>,
+    pub conflict_digests: BTreeMap<DocumentKind, Digest>,
     /// The nodes that recently became unreachable from this node, with their generations. Peers treat this only as a
     /// hint to check for themselves.
     pub gone: BTreeMap<NodeId, u64>,
     /// The new nodes that this node admits, as an established leader with a quorum. They become established when they
     /// see this.
-    pub counted: BTreeSet<NodeId>,
+    pub admitted: BTreeSet<NodeId>,
     /// The node that should take over, if this node is a leader that is shutting down.
     pub successor: Option<NodeId>,
 }
@@ -106,11 +106,11 @@ pub struct Facts {
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub(crate) enum FactsError {
     #[error("{0}")]
-    BadNode(#[from] hafleet_model::NameError),
+    InvalidNodeId(#[from] hafleet_model::NameError),
     #[error("{key} is missing")]
     Missing { key: &'static str },
     #[error("invalid {key}: {reason}")]
-    BadValue { key: String, reason: String },
+    InvalidValue { key: String, reason: String },
 }
 
 /// Returns a report that contains only the node's identity and address.
@@ -143,8 +143,8 @@ pub fn blank_report(id: NodeId, generation: u64, address: SocketAddr) -> NodeRep
         knows_rollouts: false,
         endpoints: EndpointsState::default(),
         data_plane: DataPlane::default(),
-        backends: TroubledBackends::default(),
-        served: TroubledCertificates::default(),
+        backends: DegradedBackends::default(),
+        served: CertificateWarnings::default(),
         answers: None,
         paces: Vec::new(),
         analysis: None,
@@ -171,40 +171,40 @@ pub fn blank_report(id: NodeId, generation: u64, address: SocketAddr) -> NodeRep
 /// resets the peers that missed it.
 pub(crate) fn to_gossip(facts: &Facts) -> BTreeMap<String, String> {
     let report = &facts.report;
-    let certificate = report.certificate.as_ref().map(cut_certificate);
-    let own_configuration = report.own_configuration.as_ref().map(cut_own);
-    let served = fitting(&report.served, TroubledCertificates::leave_out_one);
-    let paces = fitting(&report.paces, |paces| paces.pop().is_some());
+    let certificate = report.certificate.as_ref().map(truncate_certificate);
+    let own_configuration = report.own_configuration.as_ref().map(truncate_own_configuration);
+    let served = json_to_fit(&report.served, CertificateWarnings::drop_last);
+    let paces = json_to_fit(&report.paces, |paces| paces.pop().is_some());
     let required = [
         (DATA_ADDRESS, report.data_address.to_string()),
         (ADDRESSES, json(&report.addresses)),
         (WEIGHT, report.weight.to_string()),
-        (VERSION, cut(&report.version)),
+        (VERSION, truncate(&report.version)),
         (CERTIFICATE, json(&certificate)),
         (REVOCATIONS, json(&report.revocations)),
         (REVOCATION_DIGESTS, json(&report.revocation_digests)),
         (CLOCK, json(&report.clock)),
-        (MACHINE, json(&few(&report.machine))),
-        (MOVING, fitting(&report.moving, leave_out_cause)),
-        (ELASTIC_IPS, fitting(&report.elastic_ips, leave_out_placed)),
-        (APPLY, json(&cut_apply(&report.apply))),
+        (MACHINE, json(&limit_addresses(&report.machine))),
+        (MOVING, json_to_fit(&report.moving, shorten_vips)),
+        (ELASTIC_IPS, json_to_fit(&report.elastic_ips, shorten_elastic_ips)),
+        (APPLY, json(&truncate_apply(&report.apply))),
         (OWN_CONFIGURATION, json(&own_configuration)),
-        (ENDPOINTS, json(&cut_endpoints(&report.endpoints))),
-        (DATA_PLANE, json(&cut_data_plane(&report.data_plane))),
-        (BACKENDS, backends_text(&report.backends)),
+        (ENDPOINTS, json(&truncate_endpoints(&report.endpoints))),
+        (DATA_PLANE, json(&truncate_data_plane(&report.data_plane))),
+        (BACKENDS, encode_backends(&report.backends)),
         (SERVED, served),
-        (TROUBLES, troubles_text(&report.troubles)),
+        (TROUBLES, encode_conditions(&report.troubles)),
         (PACES, paces),
         (CAPABILITIES, json(&report.capabilities)),
     ];
     let optional = [
-        (ZONE, report.zone.as_deref().map(cut)),
+        (ZONE, report.zone.as_deref().map(truncate)),
         (WITNESS, report.is_witness.then(|| "yes".to_owned())),
         (INSTANCE, report.instance.as_ref().map(ToString::to_string)),
-        (SEALING_KEY, report.sealing_key.as_deref().map(cut)),
-        (UNFIT, report.unfit.as_deref().map(cut)),
-        (UNSENT_FIGURES, report.unsent_figures.as_deref().map(cut)),
-        (UNSENT_TRACES, report.unsent_traces.as_deref().map(cut)),
+        (SEALING_KEY, report.sealing_key.as_deref().map(truncate)),
+        (UNFIT, report.unfit.as_deref().map(truncate)),
+        (UNSENT_FIGURES, report.unsent_figures.as_deref().map(truncate)),
+        (UNSENT_TRACES, report.unsent_traces.as_deref().map(truncate)),
         (SETTLING, report.is_settling.then(|| "yes".to_owned())),
         (NEW, report.is_new.then(|| "yes".to_owned())),
         (ISSUERS, report.knows_issuers.then(|| "yes".to_owned())),
@@ -216,8 +216,8 @@ pub(crate) fn to_gossip(facts: &Facts) -> BTreeMap<String, String> {
         ),
         (JOIN, report.join_address.map(|address| address.to_string())),
         (LEFT, facts.has_left.then(|| "yes".to_owned())),
-        (GONE, Some(gone_text(&facts.gone))),
-        (COUNTED, Some(counted_text(&facts.counted))),
+        (GONE, Some(encode_gone(&facts.gone))),
+        (COUNTED, Some(encode_admitted(&facts.admitted))),
         (SUCCESSOR, facts.successor.as_ref().map(ToString::to_string)),
     ];
     let optional = optional.map(|(key, value)| (key, value.unwrap_or_default()));
@@ -237,19 +237,19 @@ pub(crate) fn to_gossip(facts: &Facts) -> BTreeMap<String, String> {
         values.insert(PORTS.to_owned(), json(ports));
     }
     if let Some(answers) = &report.answers {
-        let text = fitting(answers, |answers| {
+        let text = json_to_fit(answers, |answers| {
             (answers.failing.pop().or_else(|| answers.unanswered.pop())).is_some()
         });
         values.insert(ANSWERS.to_owned(), text);
     }
     if let Some(analysis) = &report.analysis {
-        values.insert(ANALYSIS.to_owned(), fitting(analysis, shorten_analysis));
+        values.insert(ANALYSIS.to_owned(), json_to_fit(analysis, shorten_analysis));
     }
     for (kind, revision_id) in &report.held {
         values.insert(format!("{HELD}{kind}"), json(revision_id));
     }
     for kind in DocumentKind::ALL {
-        let digest = facts.lost.get(&kind).map(ToString::to_string);
+        let digest = facts.conflict_digests.get(&kind).map(ToString::to_string);
         values.insert(format!("{LOST}{kind}"), digest.unwrap_or_default());
     }
     values
@@ -274,24 +274,24 @@ pub(crate) fn from_gossip<'a>(
             DATA_ADDRESS => data_address = Some(parse::<IpAddr>(key, value)?),
             ADDRESSES => report.addresses = from_json(key, value)?,
             WEIGHT => report.weight = parse(key, value)?,
-            ZONE => report.zone = optional_text(key, value)?,
-            VERSION => report.version = text(key, value)?,
+            ZONE => report.zone = parse_optional_text(key, value)?,
+            VERSION => report.version = parse_text(key, value)?,
             WITNESS => report.is_witness = !value.is_empty(),
-            INSTANCE => report.instance = optional(key, value)?,
+            INSTANCE => report.instance = parse_optional(key, value)?,
             SETTLING => report.is_settling = !value.is_empty(),
             NEW => report.is_new = !value.is_empty(),
             ISSUERS => report.knows_issuers = !value.is_empty(),
             FILES => report.knows_files = !value.is_empty(),
             ORIGIN => {
                 report.knows_origins = true;
-                report.origin = optional(key, value)?;
+                report.origin = parse_optional(key, value)?;
             }
-            SEALING_KEY => report.sealing_key = optional_text(key, value)?,
-            UNFIT => report.unfit = optional_text(key, value)?,
+            SEALING_KEY => report.sealing_key = parse_optional_text(key, value)?,
+            UNFIT => report.unfit = parse_optional_text(key, value)?,
             ACCESS => report.access = Some(from_json(key, value)?),
-            UNSENT_FIGURES => report.unsent_figures = optional_text(key, value)?,
-            UNSENT_TRACES => report.unsent_traces = optional_text(key, value)?,
-            CLAIM => report.claim = present(value).map(term).transpose()?,
+            UNSENT_FIGURES => report.unsent_figures = parse_optional_text(key, value)?,
+            UNSENT_TRACES => report.unsent_traces = parse_optional_text(key, value)?,
+            CLAIM => report.claim = non_empty(value).map(parse_term).transpose()?,
             APPLY => report.apply = from_json(key, value)?,
             OWN_CONFIGURATION => report.own_configuration = from_json(key, value)?,
             TRIES => {
@@ -309,25 +309,25 @@ pub(crate) fn from_gossip<'a>(
             CERTIFICATE => report.certificate = from_json(key, value)?,
             REVOCATIONS => report.revocations = from_json(key, value)?,
             REVOCATION_DIGESTS => report.revocation_digests = from_json(key, value)?,
-            ADMISSIONS => report.admissions = optional(key, value)?,
+            ADMISSIONS => report.admissions = parse_optional(key, value)?,
             CAPABILITIES => report.capabilities = from_json(key, value)?,
-            JOIN => report.join_address = optional(key, value)?,
+            JOIN => report.join_address = parse_optional(key, value)?,
             PORTS => {
                 let ports: BTreeSet<u16> = from_json(key, value)?;
                 report.ports = Some(ports.into_iter().take(MAX_PORTS).collect());
             }
             MOVING => report.moving = from_json(key, value)?,
             ELASTIC_IPS => report.elastic_ips = from_json(key, value)?,
-            MACHINE => report.machine = few(&from_json(key, value)?),
+            MACHINE => report.machine = limit_addresses(&from_json(key, value)?),
             CLOCK => report.clock = from_json(key, value)?,
             LEFT => has_left = !value.is_empty(),
-            GONE => gone = self::gone(value)?,
-            COUNTED => admitted = self::counted(value)?,
-            SUCCESSOR => successor = optional(key, value)?,
+            GONE => gone = self::parse_gone(value)?,
+            COUNTED => admitted = self::parse_admitted(value)?,
+            SUCCESSOR => successor = parse_optional(key, value)?,
             _ => {
                 if let Some(kind) = kind_after(HELD, key) {
-                    report.held.insert(kind, held(key, value)?);
-                } else if let (Some(kind), Some(digest)) = (kind_after(LOST, key), present(value)) {
+                    report.held.insert(kind, parse_revision_id(key, value)?);
+                } else if let (Some(kind), Some(digest)) = (kind_after(LOST, key), non_empty(value)) {
                     conflict_digests.insert(kind, parse(key, digest)?);
                 }
             }
@@ -337,9 +337,9 @@ pub(crate) fn from_gossip<'a>(
     Ok(Facts {
         report: Arc::new(report),
         has_left,
-        lost: conflict_digests,
+        conflict_digests,
         gone,
-        counted: admitted,
+        admitted,
         successor,
     })
 }
@@ -349,12 +349,12 @@ pub(crate) fn is_urgent(
     before: &BTreeMap<String, String>,
     after: &BTreeMap<String, String>,
 ) -> bool {
-    URGENT.iter().any(|key| before.get(*key) != after.get(*key))
+    URGENT_KEYS.iter().any(|key| before.get(*key) != after.get(*key))
 }
 
 /// Encodes as many backends as fit in one value, and counts the rest.
-fn backends_text(backends: &TroubledBackends) -> String {
-    fitting(backends, |backends| {
+fn encode_backends(backends: &DegradedBackends) -> String {
+    json_to_fit(backends, |backends| {
         let is_shorter = backends.worst.pop().is_some();
         backends.more = backends.more.saturating_add(u32::from(is_shorter));
         is_shorter
@@ -362,7 +362,7 @@ fn backends_text(backends: &TroubledBackends) -> String {
 }
 
 /// Encodes `value` as JSON, calling `shorten` until the result fits in one value or `shorten` returns `false`.
-fn fitting<T: Clone + Serialize>(value: &T, shorten: impl Fn(&mut T) -> bool) -> String {
+fn json_to_fit<T: Clone + Serialize>(value: &T, shorten: impl Fn(&mut T) -> bool) -> String {
     let mut shortened = value.clone();
     loop {
         let text = json(&shortened);
@@ -385,14 +385,14 @@ fn shorten_analysis(analysis: &mut ChangeReport) -> bool {
 }
 
 /// Clears the longest failover cause of a VIP. Returns `false` if all causes were already empty.
-fn leave_out_cause(vips: &mut BTreeMap<IpAddr, Option<Had>>) -> bool {
+fn shorten_vips(vips: &mut BTreeMap<IpAddr, Option<VipOwnership>>) -> bool {
     let mut assignments = vips.values_mut().flatten();
     let longest = assignments.by_ref().max_by_key(|assignment| assignment.cause.len());
     longest.is_some_and(|assignment| !std::mem::take(&mut assignment.cause).is_empty())
 }
 
 /// Clears the longest cause of an Elastic IP move, or drops an address once all causes are empty.
-fn leave_out_placed(elastic_ips: &mut BTreeMap<Ipv4Addr, Placed>) -> bool {
+fn shorten_elastic_ips(elastic_ips: &mut BTreeMap<Ipv4Addr, ElasticIpPlacement>) -> bool {
     let longest = elastic_ips
         .values_mut()
         .max_by_key(|placement| placement.cause.len());
@@ -400,49 +400,49 @@ fn leave_out_placed(elastic_ips: &mut BTreeMap<Ipv4Addr, Placed>) -> bool {
     is_shorter || elastic_ips.pop_last().is_some()
 }
 
-fn few(addresses: &BTreeSet<IpAddr>) -> BTreeSet<IpAddr> {
-    addresses.iter().copied().take(MAX_MACHINE).collect()
+fn limit_addresses(addresses: &BTreeSet<IpAddr>) -> BTreeSet<IpAddr> {
+    addresses.iter().copied().take(MAX_MACHINE_ADDRESSES).collect()
 }
 
-fn troubles_text(conditions: &BTreeMap<MachineTrouble, String>) -> String {
+fn encode_conditions(conditions: &BTreeMap<NodeCondition, String>) -> String {
     // All conditions share one value.
     let budget = MAX_VALUE_LEN / conditions.len().max(1);
-    let limit = budget.saturating_sub(TROUBLE_FRAME).min(MAX_TROUBLE_LEN);
-    let shorten = |message: &String| cut_to(message, limit);
+    let limit = budget.saturating_sub(CONDITION_OVERHEAD).min(MAX_CONDITION_LEN);
+    let shorten = |message: &String| truncate_to(message, limit);
     let shortened = conditions.iter().map(|(kind, message)| (kind, shorten(message)));
     json(&shortened.collect::<BTreeMap<_, _>>())
 }
 
-fn gone_text(gone: &BTreeMap<NodeId, u64>) -> String {
+fn encode_gone(gone: &BTreeMap<NodeId, u64>) -> String {
     let entries = gone.iter().take(MAX_GONE);
     let entries: Vec<_> = entries.map(|(id, generation)| format!("{id}/{generation}")).collect();
     entries.join(",")
 }
 
-fn gone(value: &str) -> Result<BTreeMap<NodeId, u64>, FactsError> {
+fn parse_gone(value: &str) -> Result<BTreeMap<NodeId, u64>, FactsError> {
     let entries = value.split(',').filter(|run| !run.is_empty());
     let mut gone = BTreeMap::new();
     for entry in entries.take(MAX_GONE) {
         let (id, generation) = entry
             .split_once('/')
-            .ok_or_else(|| bad(GONE, "a generation is missing"))?;
+            .ok_or_else(|| invalid_value(GONE, "a generation is missing"))?;
         gone.insert(NodeId::new(id)?, parse(GONE, generation)?);
     }
     Ok(gone)
 }
 
-fn counted_text(admitted: &BTreeSet<NodeId>) -> String {
+fn encode_admitted(admitted: &BTreeSet<NodeId>) -> String {
     let ids: Vec<_> = admitted
         .iter()
-        .take(MAX_COUNTED)
+        .take(MAX_ADMITTED)
         .map(NodeId::as_str)
         .collect();
     ids.join(",")
 }
 
-fn counted(value: &str) -> Result<BTreeSet<NodeId>, FactsError> {
+fn parse_admitted(value: &str) -> Result<BTreeSet<NodeId>, FactsError> {
     let ids = value.split(',').filter(|id| !id.is_empty());
-    let ids = ids.take(MAX_COUNTED).map(NodeId::new);
+    let ids = ids.take(MAX_ADMITTED).map(NodeId::new);
     Ok(ids.collect::<Result<_, _>>()?)
 }
 
@@ -451,41 +451,41 @@ fn kind_after(prefix: &str, key: &str) -> Option<DocumentKind> {
     key.strip_prefix(prefix)?.parse().ok()
 }
 
-fn present(value: &str) -> Option<&str> {
+fn non_empty(value: &str) -> Option<&str> {
     Some(value).filter(|value| !value.is_empty())
 }
 
-fn optional<T: std::str::FromStr>(key: &str, value: &str) -> Result<Option<T>, FactsError>
+fn parse_optional<T: std::str::FromStr>(key: &str, value: &str) -> Result<Option<T>, FactsError>
 where
     T::Err: std::fmt::Display,
 {
-    present(value).map(|value| parse(key, value)).transpose()
+    non_empty(value).map(|value| parse(key, value)).transpose()
 }
 
-fn optional_text(key: &str, value: &str) -> Result<Option<String>, FactsError> {
-    present(value).map(|value| text(key, value)).transpose()
+fn parse_optional_text(key: &str, value: &str) -> Result<Option<String>, FactsError> {
+    non_empty(value).map(|value| parse_text(key, value)).transpose()
 }
 
-fn held(key: &str, value: &str) -> Result<Stamp, FactsError> {
-    let revision_id: Stamp = from_json(key, value)?;
+fn parse_revision_id(key: &str, value: &str) -> Result<RevisionId, FactsError> {
+    let revision_id: RevisionId = from_json(key, value)?;
     if revision_id.revision.term > MAX_TERM {
-        return Err(bad(key, "the term is out of range"));
+        return Err(invalid_value(key, "the term is out of range"));
     }
     Ok(revision_id)
 }
 
-fn term(value: &str) -> Result<Term, FactsError> {
+fn parse_term(value: &str) -> Result<Term, FactsError> {
     let term = Term(parse::<u64>(CLAIM, value)?);
     if term > MAX_TERM {
-        Err(bad(CLAIM, "the term is out of range"))
+        Err(invalid_value(CLAIM, "the term is out of range"))
     } else {
         Ok(term)
     }
 }
 
-fn text(key: &str, value: &str) -> Result<String, FactsError> {
+fn parse_text(key: &str, value: &str) -> Result<String, FactsError> {
     if value.len() > MAX_VALUE_LEN {
-        Err(bad(key, "too long"))
+        Err(invalid_value(key, "too long"))
     } else {
         Ok(value.to_owned())
     }
@@ -497,15 +497,15 @@ where
 {
     value
         .parse()
-        .map_err(|error: T::Err| bad(key, &error.to_string()))
+        .map_err(|error: T::Err| invalid_value(key, &error.to_string()))
 }
 
 fn from_json<T: DeserializeOwned>(key: &str, value: &str) -> Result<T, FactsError> {
-    serde_json::from_str(value).map_err(|error| bad(key, &error.to_string()))
+    serde_json::from_str(value).map_err(|error| invalid_value(key, &error.to_string()))
 }
 
-fn bad(key: &str, reason: &str) -> FactsError {
-    FactsError::BadValue {
+fn invalid_value(key: &str, reason: &str) -> FactsError {
+    FactsError::InvalidValue {
         key: key.chars().take(64).collect(),
         reason: reason.to_owned(),
     }
@@ -517,11 +517,11 @@ fn json(value: &impl Serialize) -> String {
 }
 
 /// Truncates `text` at a character boundary so that it fits in [`MAX_TEXT_LEN`] even after escaping.
-pub(crate) fn cut(text: &str) -> String {
-    cut_to(text, MAX_TEXT_LEN)
+pub(crate) fn truncate(text: &str) -> String {
+    truncate_to(text, MAX_TEXT_LEN)
 }
 
-fn cut_to(text: &str, limit: usize) -> String {
+fn truncate_to(text: &str, limit: usize) -> String {
     let mut end = 0;
     let mut escaped_len = 0;
     for (start, character) in text.char_indices() {
@@ -534,7 +534,7 @@ fn cut_to(text: &str, limit: usize) -> String {
     text.get(..end).unwrap_or_default().to_owned()
 }
 
-fn cut_apply(apply: &ApplyState) -> ApplyState {
+fn truncate_apply(apply: &ApplyState) -> ApplyState {
     match apply {
         ApplyState::Failed {
             revision,
@@ -542,7 +542,7 @@ fn cut_apply(apply: &ApplyState) -> ApplyState {
             running,
         } => ApplyState::Failed {
             revision: *revision,
-            error: cut(error),
+            error: truncate(error),
             running: *running,
         },
         other => other.clone(),
@@ -550,37 +550,37 @@ fn cut_apply(apply: &ApplyState) -> ApplyState {
 }
 
 /// Truncates the three strings so that together they fit in one value.
-fn cut_own(configuration: &OwnConfiguration) -> OwnConfiguration {
-    OwnConfiguration {
-        author: cut_to(&configuration.author, MAX_TEXT_LEN / 4),
-        comment: cut_to(&configuration.comment, MAX_TEXT_LEN / 4),
+fn truncate_own_configuration(configuration: &LocalConfiguration) -> LocalConfiguration {
+    LocalConfiguration {
+        author: truncate_to(&configuration.author, MAX_TEXT_LEN / 4),
+        comment: truncate_to(&configuration.comment, MAX_TEXT_LEN / 4),
         since_ms: configuration.since_ms,
-        error: configuration.error.as_deref().map(cut),
+        error: configuration.error.as_deref().map(truncate),
     }
 }
 
-fn cut_endpoints(endpoints: &EndpointsState) -> EndpointsState {
+fn truncate_endpoints(endpoints: &EndpointsState) -> EndpointsState {
     EndpointsState {
         applied: endpoints.applied,
-        error: endpoints.error.as_deref().map(cut),
+        error: endpoints.error.as_deref().map(truncate),
     }
 }
 
-fn cut_certificate(certificate: &CertificateState) -> CertificateState {
+fn truncate_certificate(certificate: &CertificateState) -> CertificateState {
     CertificateState {
-        error: certificate.error.as_deref().map(cut),
+        error: certificate.error.as_deref().map(truncate),
         ..certificate.clone()
     }
 }
 
 /// Truncates the handover message and three short strings so that together they fit in one value.
-fn cut_data_plane(data_plane: &DataPlane) -> DataPlane {
-    let shorten = |shorten: &String| cut_to(shorten, 40);
+fn truncate_data_plane(data_plane: &DataPlane) -> DataPlane {
+    let shorten = |shorten: &String| truncate_to(shorten, 40);
     DataPlane {
-        handover: cut(&data_plane.handover),
+        handover: truncate(&data_plane.handover),
         version: data_plane.version.as_ref().map(shorten),
         installed: data_plane.installed.as_ref().map(shorten),
-        ends: data_plane.ends.as_ref().map(|exits| RepeatedEnds {
+        ends: data_plane.ends.as_ref().map(|exits| CrashLoop {
             how: shorten(&exits.how),
             ..exits.clone()
         }),

@@ -1,11 +1,11 @@
 //! Tests of the gossip encoding of node reports.
 
 use hafleet_model::report::{
-    Answers, BackendPace, BackendTrouble, Change, ClockOffset, EndingCertificate, NamelessFrontend,
-    Standstill, Tries, Unanswered,
+    TrafficFailures, BackendPerformance, DegradedBackend, ApplyMethod, ClockOffset, ExpiringCertificate, UncoveredHosts,
+    StallReason, CanaryState, ProxyFailures,
 };
 use hafleet_model::spec::{MovingAddress, NodeAddress};
-use hafleet_model::{Origin, Revision};
+use hafleet_model::{FleetId, Revision};
 use proptest::prelude::*;
 
 use super::*;
@@ -14,7 +14,7 @@ fn address() -> SocketAddr {
     "10.0.0.1:4433".parse().unwrap()
 }
 
-fn read(values: &BTreeMap<String, String>) -> Result<Facts, FactsError> {
+fn decode(values: &BTreeMap<String, String>) -> Result<Facts, FactsError> {
     from_gossip(
         "lb1",
         3,
@@ -26,7 +26,7 @@ fn read(values: &BTreeMap<String, String>) -> Result<Facts, FactsError> {
 }
 
 /// Returns facts in which nearly every field has a non-default value.
-fn full() -> Facts {
+fn full_facts() -> Facts {
     let revision = Revision::new(Term(2), 5);
     let report = NodeReport {
         addresses: BTreeMap::from([
@@ -43,29 +43,29 @@ fn full() -> Facts {
         is_settling: true,
         is_new: true,
         access: Some(BTreeMap::from([("0123456789abcdef".to_owned(), false)])),
-        origin: Some(Origin::drawn(3, 9)),
+        origin: Some(FleetId::generate(3, 9)),
         knows_origins: true,
         knows_issuers: true,
         knows_files: true,
         claim: Some(Term(9)),
         held: BTreeMap::from([(
             DocumentKind::Spec,
-            Stamp {
+            RevisionId {
                 revision,
                 digest: Digest::of(b"x"),
             },
         )]),
         apply: ApplyState::Applied {
             revision,
-            change: Change::Reload,
+            change: ApplyMethod::Reload,
         },
-        own_configuration: Some(OwnConfiguration {
+        own_configuration: Some(LocalConfiguration {
             author: "ada (admin)".into(),
             comment: "POST /reloadHaproxy".into(),
             since_ms: 5,
             error: Some("a port is taken".into()),
         }),
-        tries: Some(Tries {
+        tries: Some(CanaryState {
             spec: Digest::of(b"y"),
             runs: true,
         }),
@@ -88,7 +88,7 @@ fn full() -> Facts {
         machine: [IpAddr::from([172, 17, 0, 1])].into(),
         elastic_ips: BTreeMap::from([(
             Ipv4Addr::new(198, 51, 100, 7),
-            Placed {
+            ElasticIpPlacement {
                 node: Some("lb2".parse().unwrap()),
                 since_ms: 7,
                 cause: "lb1 is drained".into(),
@@ -98,7 +98,7 @@ fn full() -> Facts {
             (IpAddr::from([192, 0, 2, 10]), None),
             (
                 IpAddr::from([192, 0, 2, 20]),
-                Some(Had {
+                Some(VipOwnership {
                     since_ms: 7,
                     cause: "lb2 is drained".into(),
                 }),
@@ -110,8 +110,8 @@ fn full() -> Facts {
         }),
         unsent_figures: Some("stats:8125: no such name".into()),
         unsent_traces: Some("http://otel:4317: it does not answer".into()),
-        backends: TroubledBackends {
-            worst: vec![BackendTrouble {
+        backends: DegradedBackends {
+            worst: vec![DegradedBackend {
                 backend: "site".into(),
                 is_down: true,
                 up: 0,
@@ -122,32 +122,32 @@ fn full() -> Facts {
             }],
             more: 3,
         },
-        served: TroubledCertificates {
-            ending: vec![EndingCertificate {
+        served: CertificateWarnings {
+            ending: vec![ExpiringCertificate {
                 name: "shop.pem".into(),
                 is_fleets: true,
                 is_renewed: true,
                 not_after_ms: 7,
             }],
-            nameless: vec![NamelessFrontend {
+            nameless: vec![UncoveredHosts {
                 frontend: "web".into(),
                 hosts: vec!["www.example.com".into()],
             }],
         },
         data_plane: DataPlane {
-            standstill: Some(Standstill::Stopped),
+            standstill: Some(StallReason::Stopped),
             installed: Some("2.6.12-1+deb12u9".into()),
-            ends: Some(RepeatedEnds {
+            ends: Some(CrashLoop {
                 count: 3,
                 since_ms: 5,
                 how: "signal: 9 (SIGKILL)".into(),
             }),
             ..DataPlane::default()
         },
-        answers: Some(Answers {
+        answers: Some(TrafficFailures {
             watched: Some(revision),
             failing: Vec::new(),
-            unanswered: vec![Unanswered {
+            unanswered: vec![ProxyFailures {
                 name: "web".into(),
                 is_frontend: true,
                 requests: 200,
@@ -162,72 +162,72 @@ fn full() -> Facts {
             conclusion: Some(hafleet_model::rollout::Conclusion::passed("fine".into())),
             alarms: Vec::new(),
         }),
-        paces: vec![BackendPace {
+        paces: vec![BackendPerformance {
             backend: "site".into(),
             requests: 280,
             tries: 294,
             failed: 14,
             failing_since_ms: Some(9),
             times_ms: Some((100, 120)),
-            ..BackendPace::default()
+            ..BackendPerformance::default()
         }],
         ..blank_report(NodeId::new("lb1").unwrap(), 3, address())
     };
     Facts {
         report: Arc::new(report),
         has_left: true,
-        lost: BTreeMap::from([(DocumentKind::Spec, Digest::of(b"lost"))]),
+        conflict_digests: BTreeMap::from([(DocumentKind::Spec, Digest::of(b"lost"))]),
         gone: BTreeMap::from([
             (NodeId::new("lb2").unwrap(), 17),
             (NodeId::new("lb-3.x").unwrap(), 18),
         ]),
-        counted: ["lb4", "lb-5.y"].map(|id| NodeId::new(id).unwrap()).into(),
+        admitted: ["lb4", "lb-5.y"].map(|id| NodeId::new(id).unwrap()).into(),
         successor: Some(NodeId::new("lb2").unwrap()),
     }
 }
 
 #[test]
 fn facts_round_trip() {
-    assert_eq!(read(&to_gossip(&full())).unwrap(), full());
+    assert_eq!(decode(&to_gossip(&full_facts())).unwrap(), full_facts());
     let blank = Facts {
         report: Arc::new(blank_report(NodeId::new("lb1").unwrap(), 3, address())),
         has_left: false,
-        lost: BTreeMap::new(),
+        conflict_digests: BTreeMap::new(),
         gone: BTreeMap::new(),
-        counted: BTreeSet::new(),
+        admitted: BTreeSet::new(),
         successor: None,
     };
-    assert_eq!(read(&to_gossip(&blank)).unwrap(), blank);
+    assert_eq!(decode(&to_gossip(&blank)).unwrap(), blank);
 }
 
 #[test]
 fn values_stay_within_the_size_limit() {
-    let mut facts = full();
+    let mut facts = full_facts();
     let report = Arc::make_mut(&mut facts.report);
     report.unfit = Some("\"\\\u{1}ü".repeat(4000));
     let long_addresses = (0..99).map(|number| std::net::Ipv6Addr::from_bits(u128::MAX - number).into());
     report.machine = long_addresses.collect();
-    let assignment = Had {
+    let assignment = VipOwnership {
         since_ms: 9_999_999_999_999,
         cause: "\u{1}".repeat(40),
     };
-    let vips = report.machine.iter().take(MovingAddress::MOST);
+    let vips = report.machine.iter().take(MovingAddress::MAX_VIPS);
     report.moving = vips.map(|address| (*address, Some(assignment.clone()))).collect();
     for condition in [
-        MachineTrouble::Disk,
-        MachineTrouble::Address,
-        MachineTrouble::Path,
-        MachineTrouble::Unpublished,
-        MachineTrouble::Names,
-        MachineTrouble::Sources,
-        MachineTrouble::Held,
-        MachineTrouble::Refused,
-        MachineTrouble::Loopback,
-        MachineTrouble::Uncertified,
-        MachineTrouble::Unrenewed,
-        MachineTrouble::Ways,
-        MachineTrouble::Lists,
-        MachineTrouble::Lines,
+        NodeCondition::Disk,
+        NodeCondition::Address,
+        NodeCondition::Path,
+        NodeCondition::Unpublished,
+        NodeCondition::Names,
+        NodeCondition::Sources,
+        NodeCondition::Held,
+        NodeCondition::Refused,
+        NodeCondition::Loopback,
+        NodeCondition::Uncertified,
+        NodeCondition::Unrenewed,
+        NodeCondition::Ways,
+        NodeCondition::Lists,
+        NodeCondition::Lines,
     ] {
         report.troubles.insert(condition, "\u{1}".repeat(4000));
     }
@@ -235,7 +235,7 @@ fn values_stay_within_the_size_limit() {
         handover: "\u{1}".repeat(4000),
         version: Some("\u{1}".repeat(4000)),
         installed: Some("\u{1}".repeat(4000)),
-        ends: Some(RepeatedEnds {
+        ends: Some(CrashLoop {
             count: u32::MAX,
             since_ms: i64::MIN,
             how: "\u{1}".repeat(4000),
@@ -245,7 +245,7 @@ fn values_stay_within_the_size_limit() {
     report.served.ending = vec![report.served.ending[0].clone(); 40];
     report.served.nameless[0].hosts = vec!["\u{1}".repeat(4000)];
     report.endpoints.error = Some("\u{1}".repeat(4000));
-    report.own_configuration = Some(OwnConfiguration {
+    report.own_configuration = Some(LocalConfiguration {
         author: "\u{1}".repeat(4000),
         comment: "\u{1}".repeat(4000),
         since_ms: i64::MIN,
@@ -257,7 +257,7 @@ fn values_stay_within_the_size_limit() {
         running: None,
     };
     let backend = facts.report.backends.worst[0].clone();
-    let long_backend = BackendTrouble {
+    let long_backend = DegradedBackend {
         cause: "\u{1}".repeat(160),
         ..backend
     };
@@ -273,22 +273,22 @@ fn values_stay_within_the_size_limit() {
             value.len()
         );
     }
-    assert!(read(&to_gossip(&facts)).is_ok());
+    assert!(decode(&to_gossip(&facts)).is_ok());
 }
 
 #[test]
 fn out_of_range_term_is_rejected() {
-    let mut values = to_gossip(&full());
+    let mut values = to_gossip(&full_facts());
     values.insert(CLAIM.into(), u64::MAX.to_string());
-    assert!(read(&values).is_err());
+    assert!(decode(&values).is_err());
 }
 
 #[test]
 fn unknown_keys_are_ignored() {
-    let mut values = to_gossip(&full());
+    let mut values = to_gossip(&full_facts());
     values.insert("held.dreams".into(), "?".into());
     values.insert("mood".into(), "good".into());
-    assert_eq!(read(&values).unwrap(), full());
+    assert_eq!(decode(&values).unwrap(), full_facts());
 }
 
 proptest! {
@@ -296,6 +296,6 @@ proptest! {
 
     #[test]
     fn decoding_never_panics(values in prop::collection::btree_map("(data_address|addresses|moving|elastic_ips|weight|zone|witness|instance|settling|sealing_key|claim|apply|own_configuration|tries|endpoints|data_plane|backends|served|answers|analysis|paces|certificate|revocations|join|ports|machine|clock|held.spec|lost.spec|left)", "\\PC*|[0-9]{0,30}", 0..8)) {
-        let _ = read(&values);
+        let _ = decode(&values);
     }
 }

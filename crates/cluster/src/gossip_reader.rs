@@ -18,11 +18,11 @@ use crate::roster::{GossipNode, GossipState};
 /// In a large fleet most gossip messages carry only heartbeats, so each node's facts are parsed once per version.
 #[derive(Debug)]
 pub(crate) struct GossipReader {
-    silence: HeartbeatMonitor,
+    heartbeats: HeartbeatMonitor,
     /// Each node's last parsed version and its facts, or `None` if they were invalid.
     parsed: HashMap<ChitchatId, (u64, Option<Arc<Facts>>)>,
     /// The fingerprint of chitchat's state at the last read.
-    last: u64,
+    last_fingerprint: u64,
     /// The nodes and generations that live peers advertise as gone.
     gone: BTreeSet<(NodeId, u64)>,
 }
@@ -31,22 +31,22 @@ impl GossipReader {
     /// Creates a reader for the given gossip interval.
     pub(crate) fn new(interval: Duration) -> Self {
         Self {
-            silence: HeartbeatMonitor::new(interval),
+            heartbeats: HeartbeatMonitor::new(interval),
             parsed: HashMap::new(),
-            last: 0,
+            last_fingerprint: 0,
             gone: BTreeSet::new(),
         }
     }
 
     /// Records that this node is running. A long gap between calls to this method or [`GossipReader::read`] counts as a
     /// local stall.
-    pub(crate) fn awake(&mut self) {
-        self.silence.awake(Instant::now());
+    pub(crate) fn record_activity(&mut self) {
+        self.heartbeats.record_activity(Instant::now());
     }
 
     /// Returns whether anything other than heartbeats has changed since the last [`GossipReader::read`].
-    pub(crate) fn has_news(&self, chitchat: &Chitchat) -> bool {
-        fingerprint(chitchat) != self.last
+    pub(crate) fn has_changes(&self, chitchat: &Chitchat) -> bool {
+        fingerprint(chitchat) != self.last_fingerprint
     }
 
     /// Returns the nodes and generations that live peers advertised as gone at the last read.
@@ -62,7 +62,7 @@ impl GossipReader {
         unreachable: &HashSet<SocketAddr>,
     ) -> GossipState {
         let now = Instant::now();
-        self.silence.look(chitchat, now);
+        self.heartbeats.update(chitchat, now);
         let live: HashSet<&ChitchatId> = chitchat.live_nodes().collect();
         let expiring: HashSet<&ChitchatId> = chitchat.scheduled_for_deletion_nodes().collect();
         let mut snapshot = GossipState::default();
@@ -79,9 +79,9 @@ impl GossipReader {
                 self.gone.extend(gone);
             }
             snapshot.add(GossipNode {
-                is_alive: live.contains(id) && !self.silence.is_total(id, unreachable, now),
-                is_beating: self.silence.is_beating(id, now),
-                is_fading: expiring.contains(id),
+                is_alive: live.contains(id) && !self.heartbeats.is_dead(id, unreachable, now),
+                has_recent_heartbeat: self.heartbeats.has_recent_heartbeat(id, now),
+                is_expiring: expiring.contains(id),
                 facts,
             });
         }
@@ -90,7 +90,7 @@ impl GossipReader {
             let states = chitchat.node_states();
             self.parsed.retain(|id, _| states.contains_key(id));
         }
-        self.last = fingerprint(chitchat);
+        self.last_fingerprint = fingerprint(chitchat);
         snapshot
     }
 

@@ -20,67 +20,67 @@ const QUIET_INTERVALS: u32 = 2;
 #[derive(Debug)]
 pub(crate) struct HeartbeatMonitor {
     interval: Duration,
-    heard: HashMap<ChitchatId, (Heartbeat, Instant)>,
+    last_heartbeats: HashMap<ChitchatId, (Heartbeat, Instant)>,
     /// The last time at which this node was known to be running.
-    awake_at: Option<Instant>,
+    active_at: Option<Instant>,
 }
 
 impl HeartbeatMonitor {
     pub(crate) fn new(interval: Duration) -> Self {
         Self {
             interval,
-            heard: HashMap::new(),
-            awake_at: None,
+            last_heartbeats: HashMap::new(),
+            active_at: None,
         }
     }
 
     /// Records that this node is running. After a local stall, all timers restart so that peers do not appear silent.
-    pub(crate) fn awake(&mut self, now: Instant) {
+    pub(crate) fn record_activity(&mut self, now: Instant) {
         let gap = self
-            .awake_at
+            .active_at
             .map_or(Duration::ZERO, |active_at| now.saturating_duration_since(active_at));
-        self.awake_at = Some(now);
+        self.active_at = Some(now);
         if gap > self.interval {
-            self.heard.clear();
+            self.last_heartbeats.clear();
         }
     }
 
     /// Records the current heartbeats of all nodes.
-    pub(crate) fn look(&mut self, chitchat: &Chitchat, now: Instant) {
+    pub(crate) fn update(&mut self, chitchat: &Chitchat, now: Instant) {
         let states = chitchat.node_states();
         let heartbeats = states.iter();
-        self.note(heartbeats.map(|(id, state)| (id, state.heartbeat())), now);
-        if self.heard.len() > states.len() {
-            self.heard.retain(|id, _| states.contains_key(id));
+        self.record(heartbeats.map(|(id, state)| (id, state.heartbeat())), now);
+        if self.last_heartbeats.len() > states.len() {
+            self.last_heartbeats.retain(|id, _| states.contains_key(id));
         }
     }
 
-    fn note<'a>(&mut self, heartbeats: impl Iterator<Item = (&'a ChitchatId, Heartbeat)>, now: Instant) {
-        self.awake(now);
+    fn record<'a>(&mut self, heartbeats: impl Iterator<Item = (&'a ChitchatId, Heartbeat)>, now: Instant) {
+        self.record_activity(now);
         for (id, heartbeat) in heartbeats {
-            match self.heard.get_mut(id) {
+            match self.last_heartbeats.get_mut(id) {
                 Some((last, _)) if *last == heartbeat => {}
                 Some(entry) => *entry = (heartbeat, now),
                 None => {
-                    self.heard.insert(id.clone(), (heartbeat, now));
+                    self.last_heartbeats.insert(id.clone(), (heartbeat, now));
                 }
             }
         }
     }
 
     /// Returns whether a heartbeat from `id` arrived recently.
-    pub(crate) fn is_beating(&self, id: &ChitchatId, now: Instant) -> bool {
+    pub(crate) fn has_recent_heartbeat(&self, id: &ChitchatId, now: Instant) -> bool {
         self.silence(id, now) <= self.interval * QUIET_INTERVALS
     }
 
     fn silence(&self, id: &ChitchatId, now: Instant) -> Duration {
-        self.heard.get(id).map_or(Duration::ZERO, |(_, since)| {
+        self.last_heartbeats.get(id).map_or(Duration::ZERO, |(_, since)| {
             now.saturating_duration_since(*since)
         })
     }
 
     /// Returns whether `id` is both silent and among the `unreachable` addresses.
-    pub(crate) fn is_total(
+    pub(crate) fn is_dead(
         &self,
         id: &ChitchatId,
         unreachable: &HashSet<SocketAddr>,
@@ -97,30 +97,30 @@ mod tests {
 
     const INTERVAL: Duration = Duration::from_secs(1);
 
-    struct World {
-        silence: HeartbeatMonitor,
+    struct Fixture {
+        monitor: HeartbeatMonitor,
         start: Instant,
     }
 
-    impl World {
+    impl Fixture {
         fn new() -> Self {
             Self {
-                silence: HeartbeatMonitor::new(INTERVAL),
+                monitor: HeartbeatMonitor::new(INTERVAL),
                 start: Instant::now(),
             }
         }
 
         /// Records the same heartbeat every 250 ms from `from_ms` to `to_ms`, and returns whether the peer is then
         /// considered dead.
-        fn is_silent(&mut self, from_ms: u64, to_ms: u64, heartbeat: Heartbeat, is_reachable: bool) -> bool {
+        fn is_dead_after(&mut self, from_ms: u64, to_ms: u64, heartbeat: Heartbeat, is_reachable: bool) -> bool {
             let address = "10.0.0.1:1".parse().unwrap();
             let id = ChitchatId::new("a", 1, address);
             let unreachable = HashSet::from_iter((!is_reachable).then_some(address));
             let mut is_dead = false;
             for elapsed_ms in (from_ms..=to_ms).step_by(250) {
                 let now = self.start + Duration::from_millis(elapsed_ms);
-                self.silence.note([(&id, heartbeat)].into_iter(), now);
-                is_dead = self.silence.is_total(&id, &unreachable, now);
+                self.monitor.record([(&id, heartbeat)].into_iter(), now);
+                is_dead = self.monitor.is_dead(&id, &unreachable, now);
             }
             is_dead
         }
@@ -129,20 +129,20 @@ mod tests {
     #[test]
     fn peer_is_dead_only_if_silent_and_unreachable() {
         let heartbeat = Heartbeat::default();
-        assert!(!World::new().is_silent(0, 4_000, heartbeat, false));
-        assert!(World::new().is_silent(0, 4_250, heartbeat, false));
-        assert!(!World::new().is_silent(0, 60_000, heartbeat, true));
+        assert!(!Fixture::new().is_dead_after(0, 4_000, heartbeat, false));
+        assert!(Fixture::new().is_dead_after(0, 4_250, heartbeat, false));
+        assert!(!Fixture::new().is_dead_after(0, 60_000, heartbeat, true));
     }
 
     #[test]
     fn local_stall_resets_the_silence_timer() {
         let heartbeat = Heartbeat::default();
-        let mut fixture = World::new();
-        assert!(!fixture.is_silent(0, 3_000, heartbeat, false));
+        let mut fixture = Fixture::new();
+        assert!(!fixture.is_dead_after(0, 3_000, heartbeat, false));
         assert!(
-            !fixture.is_silent(9_000, 13_000, heartbeat, false),
+            !fixture.is_dead_after(9_000, 13_000, heartbeat, false),
             "paused for 6 s"
         );
-        assert!(fixture.is_silent(13_250, 13_500, heartbeat, false));
+        assert!(fixture.is_dead_after(13_250, 13_500, heartbeat, false));
     }
 }

@@ -5,18 +5,18 @@
 //! its predecessors, newest first. If a node adopts a revision whose ancestry lacks some local revisions, the history
 //! has forked and those revisions become conflicts. This module performs no I/O.
 
-use hafleet_model::Stamp;
+use hafleet_model::RevisionId;
 
 /// The IDs of a document's revisions, oldest first. Each is the parent of the next, and the oldest one's parent may
 /// have been trimmed.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct History {
-    stamps: Vec<Stamp>,
+    revision_ids: Vec<RevisionId>,
 }
 
 /// The relation of an incoming revision to a history.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum Judgement {
+pub enum Classification {
     /// The revision is already in the history.
     Known,
     /// The revision predates the retained history, and may once have been part of it.
@@ -36,9 +36,9 @@ pub enum Judgement {
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Adoption {
     /// The incoming revision's ancestors that the history lacks, oldest first.
-    pub between: Vec<Stamp>,
+    pub between: Vec<RevisionId>,
     /// The local revisions that are not its ancestors, oldest first: the losing side of a fork.
-    pub lost: Vec<Stamp>,
+    pub lost: Vec<RevisionId>,
 }
 
 /// An invalid ancestry.
@@ -46,29 +46,29 @@ pub struct Adoption {
 pub enum AncestryError {
     #[error("{earlier} cannot be the parent of {later}")]
     OutOfOrder {
-        earlier: Stamp,
-        later: Stamp,
+        earlier: RevisionId,
+        later: RevisionId,
     },
     /// Sequence numbers start at 1.
     #[error("a revision has sequence 0")]
     SequenceZero,
     /// The revision with sequence number 1 has a parent.
     #[error("{first} is the first revision of its history, but has a parent")]
-    BeforeTheFirst {
-        first: Stamp,
+    RootHasParent {
+        first: RevisionId,
     },
 }
 
 /// Checks that `ancestry` (newest first) is valid for a revision: at each step the sequence number decreases by one and
 /// the term does not increase.
-pub fn check_ancestry(revision_id: Stamp, ancestry: &[Stamp]) -> Result<(), AncestryError> {
+pub fn check_ancestry(revision_id: RevisionId, ancestry: &[RevisionId]) -> Result<(), AncestryError> {
     if revision_id.revision.sequence == 0 {
         return Err(AncestryError::SequenceZero);
     }
     let mut child = revision_id;
     for &parent in ancestry {
         if child.revision.sequence == 1 {
-            return Err(AncestryError::BeforeTheFirst { first: child });
+            return Err(AncestryError::RootHasParent { first: child });
         }
         let is_valid_parent = parent.revision.sequence.checked_add(1) == Some(child.revision.sequence)
             && parent.revision.sequence > 0
@@ -83,51 +83,51 @@ pub fn check_ancestry(revision_id: Stamp, ancestry: &[Stamp]) -> Result<(), Ance
 
 impl History {
     /// Creates a history from revision IDs, oldest first.
-    pub fn new(revision_ids: Vec<Stamp>) -> Self {
-        Self { stamps: revision_ids }
+    pub fn new(revision_ids: Vec<RevisionId>) -> Self {
+        Self { revision_ids }
     }
 
-    pub fn head(&self) -> Option<Stamp> {
-        self.stamps.last().copied()
+    pub fn head(&self) -> Option<RevisionId> {
+        self.revision_ids.last().copied()
     }
 
-    pub fn stamps(&self) -> &[Stamp] {
-        &self.stamps
+    pub fn revision_ids(&self) -> &[RevisionId] {
+        &self.revision_ids
     }
 
-    pub fn contains(&self, revision_id: Stamp) -> bool {
+    pub fn contains(&self, revision_id: RevisionId) -> bool {
         self.position(revision_id).is_some()
     }
 
     /// Returns the ancestors of a revision, newest first. The result is empty if the revision is not in the history.
-    pub fn ancestry(&self, revision_id: Stamp) -> Vec<Stamp> {
+    pub fn ancestry(&self, revision_id: RevisionId) -> Vec<RevisionId> {
         let ancestors = self
             .position(revision_id)
-            .and_then(|position| self.stamps.get(..position));
+            .and_then(|position| self.revision_ids.get(..position));
         ancestors.unwrap_or_default().iter().rev().copied().collect()
     }
 
     /// Classifies `incoming`. Its `ancestry` is ordered newest first, and must have passed [`check_ancestry`].
-    pub fn judge(&self, incoming: Stamp, ancestry: &[Stamp]) -> Judgement {
+    pub fn classify(&self, incoming: RevisionId, ancestry: &[RevisionId]) -> Classification {
         let Some(head) = self.head() else {
-            return self.judge_newer(incoming, ancestry);
+            return self.classify_newer(incoming, ancestry);
         };
         if self.contains(incoming) {
-            return Judgement::Known;
+            return Classification::Known;
         }
         if incoming > head {
-            return self.judge_newer(incoming, ancestry);
+            return self.classify_newer(incoming, ancestry);
         }
         if self.diverges(incoming) {
-            Judgement::Divergent
-        } else if self.is_within(incoming) {
-            Judgement::Lost
+            Classification::Divergent
+        } else if self.covers(incoming) {
+            Classification::Lost
         } else {
-            Judgement::Older
+            Classification::Older
         }
     }
 
-    fn judge_newer(&self, incoming: Stamp, ancestry: &[Stamp]) -> Judgement {
+    fn classify_newer(&self, incoming: RevisionId, ancestry: &[RevisionId]) -> Classification {
         let common = ancestry.iter().position(|revision_id| self.contains(*revision_id));
         if let Some(common) = common {
             let base = ancestry
@@ -135,67 +135,67 @@ impl History {
                 .and_then(|revision_id| self.position(*revision_id))
                 .unwrap_or_default();
             let between = oldest_first(ancestry.get(..common).unwrap_or_default());
-            let lost = self.stamps.get(base + 1..).unwrap_or_default().to_vec();
-            return Judgement::Adopt(Adoption { between, lost });
+            let lost = self.revision_ids.get(base + 1..).unwrap_or_default().to_vec();
+            return Classification::Adopt(Adoption { between, lost });
         }
         let oldest = ancestry.last().copied().unwrap_or(incoming);
         if oldest.revision.sequence > 1 {
-            return Judgement::NeedsAncestry;
+            return Classification::NeedsAncestry;
         }
-        Judgement::Adopt(Adoption {
+        Classification::Adopt(Adoption {
             between: oldest_first(ancestry),
-            lost: self.stamps.clone(),
+            lost: self.revision_ids.clone(),
         })
     }
 
     /// Like [`History::classify`], but for an ancestry that cannot be extended. Local revisions that are not proven
     /// ancestors become conflicts, so that nothing is dropped silently (invariant I4).
-    pub fn judge_finally(&self, incoming: Stamp, ancestry: &[Stamp]) -> Judgement {
-        match self.judge(incoming, ancestry) {
-            Judgement::NeedsAncestry => Judgement::Adopt(Adoption {
+    pub fn classify_final(&self, incoming: RevisionId, ancestry: &[RevisionId]) -> Classification {
+        match self.classify(incoming, ancestry) {
+            Classification::NeedsAncestry => Classification::Adopt(Adoption {
                 between: oldest_first(ancestry),
-                lost: self.stamps.clone(),
+                lost: self.revision_ids.clone(),
             }),
             classification => classification,
         }
     }
 
     /// Applies the adoption that [`History::classify`] returned for `incoming`.
-    pub fn adopt(&mut self, incoming: Stamp, adoption: &Adoption) {
-        self.stamps.retain(|revision_id| !adoption.lost.contains(revision_id));
-        self.stamps.extend(&adoption.between);
-        self.stamps.push(incoming);
+    pub fn adopt(&mut self, incoming: RevisionId, adoption: &Adoption) {
+        self.revision_ids.retain(|revision_id| !adoption.lost.contains(revision_id));
+        self.revision_ids.extend(&adoption.between);
+        self.revision_ids.push(incoming);
     }
 
     /// Removes and returns the oldest revisions beyond `limit`.
-    pub fn trim(&mut self, limit: usize) -> Vec<Stamp> {
-        let excess = self.stamps.len().saturating_sub(limit.max(1));
-        self.stamps.drain(..excess).collect()
+    pub fn trim(&mut self, limit: usize) -> Vec<RevisionId> {
+        let excess = self.revision_ids.len().saturating_sub(limit.max(1));
+        self.revision_ids.drain(..excess).collect()
     }
 
     /// Returns whether the history has a different digest under the same revision number.
-    pub fn diverges(&self, revision_id: Stamp) -> bool {
-        let is_divergent = |local: &Stamp| local.revision == revision_id.revision && *local != revision_id;
-        self.stamps.iter().any(is_divergent)
+    pub fn diverges(&self, revision_id: RevisionId) -> bool {
+        let is_divergent = |local: &RevisionId| local.revision == revision_id.revision && *local != revision_id;
+        self.revision_ids.iter().any(is_divergent)
     }
 
-    fn position(&self, revision_id: Stamp) -> Option<usize> {
+    fn position(&self, revision_id: RevisionId) -> Option<usize> {
         let position = self
-            .stamps
+            .revision_ids
             .binary_search_by_key(&revision_id.revision, |local| local.revision)
             .ok()?;
-        (self.stamps.get(position) == Some(&revision_id)).then_some(position)
+        (self.revision_ids.get(position) == Some(&revision_id)).then_some(position)
     }
 
     /// Returns whether an older revision falls within the retained range, so that its absence proves a fork.
-    fn is_within(&self, revision_id: Stamp) -> bool {
-        self.stamps
+    fn covers(&self, revision_id: RevisionId) -> bool {
+        self.revision_ids
             .first()
             .is_some_and(|first| first.revision.sequence == 1 || revision_id.revision > first.revision)
     }
 }
 
-fn oldest_first(ancestry: &[Stamp]) -> Vec<Stamp> {
+fn oldest_first(ancestry: &[RevisionId]) -> Vec<RevisionId> {
     ancestry.iter().rev().copied().collect()
 }
 

@@ -18,7 +18,7 @@ use std::time::{Duration, Instant};
 use hafleet_model::{NodeId, Term};
 
 use crate::config::Timing;
-use crate::succession::Doubt;
+use crate::succession::SuccessionTimer;
 
 /// The settling reason of a node that is about to become the leader.
 const CLAIMING: &str = "claiming a new term";
@@ -40,32 +40,32 @@ pub struct Candidate {
     pub id: NodeId,
     pub presence: Presence,
     /// Whether the peer is eligible to lead.
-    pub is_fit: bool,
+    pub is_eligible: bool,
     /// Whether the peer has recently started or stalled, and would therefore not replace a failed leader yet.
     pub is_settling: bool,
     /// The term in which the peer claims leadership.
     pub claim: Option<Term>,
     /// Whether the peer is connected or its heartbeats are currently arriving.
-    pub is_heard: bool,
+    pub is_responsive: bool,
     /// The node to which the peer wants to hand over leadership.
     pub successor: Option<NodeId>,
     /// The time since which the connection to the peer has been down and reconnecting has failed. `None` if the peer
     /// responds or was never connected.
-    pub unanswered_since: Option<Instant>,
+    pub unreachable_since: Option<Instant>,
 }
 
 /// The inputs of one election step.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Observation {
     /// All known peers.
-    pub others: Vec<Candidate>,
+    pub peers: Vec<Candidate>,
     /// The reason why this node is ineligible to lead, if it is.
     pub unfit: Option<String>,
     /// The highest term seen anywhere, including the persisted term.
     pub highest_term: Term,
     /// Whether every seed and known member is connected and has reported its claim, so that there is no reason to wait
     /// longer. Vacuously true without seeds and members.
-    pub has_everyone_answered: bool,
+    pub have_all_responded: bool,
     /// Whether more than half of the known nodes, including this one, are connected and have reported their claims. If
     /// so, gossip would relay any heartbeat that they receive.
     pub is_majority_connected: bool,
@@ -91,22 +91,22 @@ pub enum Role {
 /// The action that the caller must take after an election step.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Decision {
-    Stay,
+    NoChange,
     /// Persist this term, publish it as the claim, and then call [`Leadership::on_claimed`].
     Claim(Term),
     /// Withdraw the published claim.
-    Yield,
+    StepDown,
 }
 
 /// One node's election state.
 #[derive(Debug)]
 pub struct Leadership {
-    me: NodeId,
+    local_id: NodeId,
     timing: Timing,
     claim: Option<Term>,
     role: Role,
     last_leader: Option<NodeId>,
-    doubt: Doubt,
+    succession_timer: SuccessionTimer,
     /// The term that a quorum has promised to this node, to be claimed at the next step.
     elected: Option<Term>,
     /// The time since which no live node has been seen to claim leadership.
@@ -122,17 +122,17 @@ impl Leadership {
     /// Creates the state of a node that starts at `now` without a claim.
     pub fn new(local_id: NodeId, timing: Timing, now: Instant) -> Self {
         Self {
-            me: local_id,
+            local_id,
             timing,
             claim: None,
             role: Role::Settling {
                 reason: "the agent has just started",
             },
             last_leader: None,
-            doubt: Doubt::default(),
+            succession_timer: SuccessionTimer::default(),
             elected: None,
             vacant_since: Some(now),
-            settled_at: now + timing.settle_silent,
+            settled_at: now + timing.election_delay,
             stale_until: None,
             last_observed: now,
         }
@@ -157,27 +157,27 @@ impl Leadership {
     /// The caller must call this after every change, and several times per gossip interval. A longer gap counts as a
     /// stall of this node.
     pub fn observe(&mut self, now: Instant, observation: &Observation) -> Decision {
-        self.notice_stall(now);
-        let claimant = holder_among(&observation.others);
+        self.record_activity(now);
+        let claimant = winning_claim(&observation.peers);
         let elected = self.elected.take();
         if let Some(reason) = &observation.unfit {
-            return self.be_unfit(reason, claimant);
+            return self.step_ineligible(reason, claimant);
         }
         if self.claim.is_none()
-            && let Some(term) = self.chosen(elected, claimant.as_ref(), observation)
+            && let Some(term) = self.immediate_claim(elected, claimant.as_ref(), observation)
         {
             self.role = Role::Settling { reason: CLAIMING };
             return Decision::Claim(term);
         }
         match self.claim {
-            Some(term) => self.hold(term, claimant, observation),
-            None => self.seek(now, claimant, observation),
+            Some(term) => self.step_with_claim(term, claimant, observation),
+            None => self.step_without_claim(now, claimant, observation),
         }
     }
 
     /// Returns a term to claim immediately, if the leader named this node as its successor, or a quorum `elected` it
     /// for a term that is still the highest.
-    fn chosen(
+    fn immediate_claim(
         &self,
         elected: Option<Term>,
         claimant: Option<&(Term, NodeId)>,
@@ -187,14 +187,14 @@ impl Leadership {
             return None;
         }
         let names_this_node = |peer: &Candidate| {
-            peer.successor.as_ref() == Some(&self.me)
+            peer.successor.as_ref() == Some(&self.local_id)
                 && claimant.is_some_and(|(_, id)| *id == peer.id)
         };
-        if observation.others.iter().any(names_this_node) {
+        if observation.peers.iter().any(names_this_node) {
             return Some(observation.highest_term.next());
         }
         // Another node became leader during the election. It will claim a term above the promised one.
-        if heard_leader(&observation.others).is_some() {
+        if responsive_leader(&observation.peers).is_some() {
             return None;
         }
         elected
@@ -205,29 +205,29 @@ impl Leadership {
     ///
     /// The caller must call this after each [`Leadership::observe`], and pass the attempt's result to
     /// [`Leadership::on_succession_finished`].
-    pub(crate) fn is_to_ask(&mut self, now: Instant, observation: &Observation) -> bool {
+    pub(crate) fn should_start_succession(&mut self, now: Instant, observation: &Observation) -> bool {
         let can_lead = self.claim.is_none() && observation.unfit.is_none() && self.stale_until.is_none();
-        if !can_lead || self.last_leader.is_none() || heard_leader(&observation.others).is_some() {
-            self.doubt.end();
+        if !can_lead || self.last_leader.is_none() || responsive_leader(&observation.peers).is_some() {
+            self.succession_timer.reset();
             return false;
         }
-        let peers = observation.others.iter();
-        let nodes_ahead = peers.filter(|peer| peer.is_heard && peer.is_fit && peer.id < self.me);
+        let peers = observation.peers.iter();
+        let nodes_ahead = peers.filter(|peer| peer.is_responsive && peer.is_eligible && peer.id < self.local_id);
         let nodes_ahead = u32::try_from(nodes_ahead.count()).unwrap_or(u32::MAX);
-        self.doubt.is_to_ask(now, nodes_ahead, &self.timing)
+        self.succession_timer.should_start(now, nodes_ahead, &self.timing)
     }
 
     /// Records the result of a succession attempt, and returns the delay before the next election step.
-    pub(crate) fn succession_ended(&mut self, now: Instant, elected: Option<Term>) -> Duration {
-        let backoff = self.doubt.answered(now, &self.timing);
+    pub(crate) fn on_succession_finished(&mut self, now: Instant, elected: Option<Term>) -> Duration {
+        let backoff = self.succession_timer.on_attempt_finished(now, &self.timing);
         self.elected = elected;
         elected.map_or(backoff, |_| Duration::ZERO)
     }
 
     /// Returns whether the leader has been unreachable for long enough that peers would have noticed a real failure
     /// too.
-    pub(crate) fn has_long_heard_nobody(&self, now: Instant) -> bool {
-        self.doubt.has_lasted(now, &self.timing)
+    pub(crate) fn is_leader_loss_persistent(&self, now: Instant) -> bool {
+        self.succession_timer.is_persistent(now, &self.timing)
     }
 
     /// Returns the most recent leader, which may be this node.
@@ -238,14 +238,14 @@ impl Leadership {
     /// Returns whether this node's observations may predate a stall.
     pub(crate) fn is_stale(&self, now: Instant) -> bool {
         let gap = now.saturating_duration_since(self.last_observed);
-        self.stale_until.is_some() || gap > self.timing.stall
+        self.stale_until.is_some() || gap > self.timing.stall_threshold
     }
 
     /// Records that the term from [`Decision::Claim`] has been persisted and published.
-    pub fn claimed(&mut self, term: Term) {
+    pub fn on_claimed(&mut self, term: Term) {
         self.claim = Some(term);
         self.role = Role::Leader(term);
-        self.last_leader = Some(self.me.clone());
+        self.last_leader = Some(self.local_id.clone());
         self.vacant_since = None;
     }
 
@@ -253,13 +253,13 @@ impl Leadership {
     ///
     /// The caller must call this at least once per gossip interval while it does not call [`Leadership::observe`], so
     /// that an idle period is not mistaken for a stall.
-    pub fn notice_stall(&mut self, now: Instant) {
+    pub fn record_activity(&mut self, now: Instant) {
         let gap = now.saturating_duration_since(self.last_observed);
         self.last_observed = now;
         if self.stale_until.is_some_and(|until| until <= now) {
             self.stale_until = None;
         }
-        if gap <= self.timing.stall {
+        if gap <= self.timing.stall_threshold {
             return;
         }
         // No replacement can be elected within two intervals, so a leader continues.
@@ -270,15 +270,15 @@ impl Leadership {
         // of any leader elected in that time.
         let is_short = gap < self.timing.gossip_interval * 3;
         let recovery_delay = if is_short {
-            self.timing.settle_refused
+            self.timing.fast_election_delay
         } else {
-            self.timing.settle_silent
+            self.timing.election_delay
         };
         self.stale_until = self.stale_until.max(Some(now + recovery_delay));
         self.vacant_since = self.vacant_since.map(|_| now);
     }
 
-    fn be_unfit(&mut self, reason: &str, claimant: Option<(Term, NodeId)>) -> Decision {
+    fn step_ineligible(&mut self, reason: &str, claimant: Option<(Term, NodeId)>) -> Decision {
         let had_claim = self.claim.take().is_some();
         match claimant {
             Some((term, id)) => self.follow(term, id),
@@ -289,25 +289,25 @@ impl Leadership {
             }
         }
         if had_claim {
-            Decision::Yield
+            Decision::StepDown
         } else {
-            Decision::Stay
+            Decision::NoChange
         }
     }
 
-    fn hold(&mut self, term: Term, claimant: Option<(Term, NodeId)>, observation: &Observation) -> Decision {
+    fn step_with_claim(&mut self, term: Term, claimant: Option<(Term, NodeId)>, observation: &Observation) -> Decision {
         if let Some((rival_term, id)) = claimant
-            && (rival_term > term || (rival_term == term && id < self.me))
+            && (rival_term > term || (rival_term == term && id < self.local_id))
         {
             self.claim = None;
             self.follow(rival_term, id);
-            return Decision::Yield;
+            return Decision::StepDown;
         }
         if self.stale_until.is_some() {
             self.role = Role::Settling {
                 reason: "the agent stalled and is refreshing its view before it resumes as leader",
             };
-            return Decision::Stay;
+            return Decision::NoChange;
         }
         if observation.highest_term > term {
             self.role = Role::Settling {
@@ -316,10 +316,10 @@ impl Leadership {
             return Decision::Claim(observation.highest_term.next());
         }
         self.role = Role::Leader(term);
-        Decision::Stay
+        Decision::NoChange
     }
 
-    fn seek(
+    fn step_without_claim(
         &mut self,
         now: Instant,
         claimant: Option<(Term, NodeId)>,
@@ -327,48 +327,48 @@ impl Leadership {
     ) -> Decision {
         if let Some((term, id)) = claimant {
             self.follow(term, id);
-            return Decision::Stay;
+            return Decision::NoChange;
         }
         let vacant_since = *self.vacant_since.get_or_insert(now);
-        let (due, reason) = self.due(now, vacant_since, observation);
+        let (due, reason) = self.claim_time(now, vacant_since, observation);
         if now < due {
             self.role = Role::Settling { reason };
-            return Decision::Stay;
+            return Decision::NoChange;
         }
         // The node with the lowest ID claims first. Each other node waits one delay per node ahead of it, in case those
         // do not see the vacancy. A settling node would not use its slot and is skipped, unless all nodes have
         // responded, which ends settling. In a newly started fleet all nodes settle together, so each keeps its slot.
         let was_settled = !self.is_settling(now) && vacant_since >= self.settled_at;
-        let skip_settling = was_settled && !observation.has_everyone_answered;
-        let contenders = observation.others.iter().filter(|peer| {
-            peer.presence == Presence::Live && peer.is_fit && !(skip_settling && peer.is_settling)
+        let skip_settling = was_settled && !observation.have_all_responded;
+        let contenders = observation.peers.iter().filter(|peer| {
+            peer.presence == Presence::Live && peer.is_eligible && !(skip_settling && peer.is_settling)
         });
         let nodes_ahead =
-            u32::try_from(contenders.filter(|peer| peer.id < self.me).count()).unwrap_or(u32::MAX);
-        if now < due + self.timing.settle_refused.saturating_mul(nodes_ahead) {
+            u32::try_from(contenders.filter(|peer| peer.id < self.local_id).count()).unwrap_or(u32::MAX);
+        if now < due + self.timing.fast_election_delay.saturating_mul(nodes_ahead) {
             self.role = Role::Settling {
                 reason: "waiting for a node with a lower ID to claim leadership",
             };
-            return Decision::Stay;
+            return Decision::NoChange;
         }
         self.role = Role::Settling { reason: CLAIMING };
         Decision::Claim(observation.highest_term.next())
     }
 
     /// Returns the earliest time at which this node may claim, and the reason for waiting.
-    fn due(
+    fn claim_time(
         &self,
         now: Instant,
         vacant_since: Instant,
         observation: &Observation,
     ) -> (Instant, &'static str) {
-        let (delay, reason) = self.delay(now, observation);
+        let (delay, reason) = self.vacancy_delay(now, observation);
         let due = vacant_since + delay;
-        let Some(unreachable_since) = self.unanswered_since(now, observation) else {
+        let Some(unreachable_since) = self.leader_unreachable_since(now, observation) else {
             return (due, reason);
         };
         // An old connection failure says little about the present, so the vacancy must also last for half the delay.
-        let unreachable_delay = self.timing.settle_unanswered;
+        let unreachable_delay = self.timing.unreachable_election_delay;
         let sooner = (unreachable_since + unreachable_delay).max(vacant_since + unreachable_delay / 2);
         match sooner < due {
             true => (
@@ -381,35 +381,35 @@ impl Leadership {
 
     /// Returns the time since which the last leader has been unreachable, if a connected majority has no heartbeats
     /// from it either.
-    fn unanswered_since(&self, now: Instant, observation: &Observation) -> Option<Instant> {
+    fn leader_unreachable_since(&self, now: Instant, observation: &Observation) -> Option<Instant> {
         if self.stale_until.is_some() || now < self.settled_at || !observation.is_majority_connected {
             return None;
         }
         let last_leader = self.last_leader.as_ref()?;
-        let last_leader = observation.others.iter().find(|peer| peer.id == *last_leader)?;
-        last_leader.unanswered_since
+        let last_leader = observation.peers.iter().find(|peer| peer.id == *last_leader)?;
+        last_leader.unreachable_since
             .filter(|_| last_leader.presence == Presence::Silent)
     }
 
     /// Returns how long leadership must be vacant regardless of connection failures, and the reason for waiting.
-    fn delay(&self, now: Instant, observation: &Observation) -> (Duration, &'static str) {
+    fn vacancy_delay(&self, now: Instant, observation: &Observation) -> (Duration, &'static str) {
         let last_leader = self.last_leader.as_ref();
-        let last_leader = last_leader.and_then(|last_leader| observation.others.iter().find(|peer| peer.id == *last_leader));
+        let last_leader = last_leader.and_then(|last_leader| observation.peers.iter().find(|peer| peer.id == *last_leader));
         if self.stale_until.is_some() {
             return (
-                self.timing.settle_silent,
+                self.timing.election_delay,
                 "the agent stalled and is refreshing its view before it claims leadership",
             );
         }
-        if observation.has_everyone_answered {
+        if observation.have_all_responded {
             return (
-                self.timing.settle_refused,
+                self.timing.fast_election_delay,
                 "all nodes have responded and none is the leader; electing a leader",
             );
         }
         if last_leader.is_some_and(|last_leader| last_leader.presence != Presence::Live) && now < self.settled_at {
             return (
-                self.timing.settle_silent,
+                self.timing.election_delay,
                 "this agent has not been up for long enough to replace the leader",
             );
         }
@@ -418,12 +418,12 @@ impl Leadership {
         {
             // The leader has either exited or stepped down, so it cannot merely be slow.
             return (
-                self.timing.settle_refused,
+                self.timing.fast_election_delay,
                 "the leader is gone; electing a new leader",
             );
         }
         (
-            self.timing.settle_silent,
+            self.timing.election_delay,
             "no leader is reachable; waiting in case one is only slow",
         )
     }
@@ -436,14 +436,14 @@ impl Leadership {
 }
 
 /// Returns the leader among the peers that are currently responsive.
-pub(crate) fn heard_leader(peers: &[Candidate]) -> Option<NodeId> {
-    holder_among(peers.iter().filter(|peer| peer.is_heard)).map(|(_, id)| id)
+pub(crate) fn responsive_leader(peers: &[Candidate]) -> Option<NodeId> {
+    winning_claim(peers.iter().filter(|peer| peer.is_responsive)).map(|(_, id)| id)
 }
 
 /// Returns the winning claim among live and eligible peers: the highest term, then the lowest ID.
-fn holder_among<'c>(peers: impl IntoIterator<Item = &'c Candidate>) -> Option<(Term, NodeId)> {
+fn winning_claim<'c>(peers: impl IntoIterator<Item = &'c Candidate>) -> Option<(Term, NodeId)> {
     let peers = peers.into_iter();
-    let eligible = peers.filter(|peer| peer.presence == Presence::Live && peer.is_fit);
+    let eligible = peers.filter(|peer| peer.presence == Presence::Live && peer.is_eligible);
     let claims = eligible.filter_map(|peer| peer.claim.map(|term| (term, &peer.id)));
     let best = claims
         .max_by(|(term, id), (other_term, other_id)| term.cmp(other_term).then(other_id.cmp(id)));

@@ -3,78 +3,78 @@
 use super::*;
 
 /// One node's election state and its observation of the peers. Times are in milliseconds since `start`.
-struct World {
+struct Fixture {
     leadership: Leadership,
     start: Instant,
     now: Instant,
-    seen: Observation,
+    observation: Observation,
 }
 
 fn id(name: &str) -> NodeId {
     NodeId::new(name).unwrap()
 }
 
-fn other(name: &str, presence: Presence, claim: Option<u64>) -> Candidate {
+fn peer(name: &str, presence: Presence, claim: Option<u64>) -> Candidate {
     Candidate {
         id: id(name),
         presence,
-        is_fit: true,
+        is_eligible: true,
         is_settling: false,
         claim: claim.map(Term),
-        is_heard: presence == Presence::Live,
+        is_responsive: presence == Presence::Live,
         successor: None,
-        unanswered_since: None,
+        unreachable_since: None,
     }
 }
 
-impl World {
+impl Fixture {
     /// Creates the node `local_id` with live peers that have no claims.
     fn new(local_id: &str, peers: &[&str]) -> Self {
         let start = Instant::now();
         let peers = peers
             .iter()
-            .map(|name| other(name, Presence::Live, None))
+            .map(|name| peer(name, Presence::Live, None))
             .collect();
         let observation = Observation {
-            others: peers,
+            peers,
             unfit: None,
             highest_term: Term(0),
-            has_everyone_answered: false,
+            have_all_responded: false,
             is_majority_connected: false,
         };
         Self {
             leadership: Leadership::new(id(local_id), Timing::default(), start),
             start,
             now: start,
-            seen: observation,
+            observation,
         }
     }
 
-    fn set(&mut self, candidate: Candidate) {
-        self.seen.highest_term = self
-            .seen
+    fn set_peer(&mut self, candidate: Candidate) {
+        self.observation.highest_term = self
+            .observation
             .highest_term
             .max(candidate.claim.unwrap_or_default());
-        self.seen.others.retain(|other| other.id != candidate.id);
-        self.seen.others.push(candidate);
+        self.observation.peers.retain(|other| other.id != candidate.id);
+        self.observation.peers.push(candidate);
     }
 
-    fn look(&mut self) -> Decision {
-        let decision = self.leadership.observe(self.now, &self.seen);
+    fn step(&mut self) -> Decision {
+        let decision = self.leadership.observe(self.now, &self.observation);
         if let Decision::Claim(term) = decision {
-            self.seen.highest_term = term;
-            self.leadership.claimed(term);
+            self.observation.highest_term = term;
+            self.leadership.on_claimed(term);
         }
         decision
     }
 
     /// Steps every 100 ms, like the driver, until there is a decision or `until_ms` is reached.
-    fn pass_until(&mut self, until_ms: u64) -> Option<(u64, Decision)> {
+    fn run_until(&mut self, until_ms: u64) -> Option<(u64, Decision)> {
         let end = self.start + Duration::from_millis(until_ms);
         while self.now < end {
             self.now += Duration::from_millis(100);
-            let decision = self.look();
-            if decision != Decision::Stay {
+            let decision = self.step();
+            if decision != Decision::NoChange {
                 let elapsed = self.now.duration_since(self.start);
                 return Some((u64::try_from(elapsed.as_millis()).unwrap(), decision));
             }
@@ -82,20 +82,20 @@ impl World {
         None
     }
 
-    fn leading(local_id: &str, peers: &[&str]) -> Self {
+    fn new_leader(local_id: &str, peers: &[&str]) -> Self {
         let mut fixture = Self::new(local_id, peers);
-        fixture.seen.has_everyone_answered = true;
-        assert!(fixture.pass_until(20_000).is_some());
-        fixture.seen.has_everyone_answered = false;
+        fixture.observation.have_all_responded = true;
+        assert!(fixture.run_until(20_000).is_some());
+        fixture.observation.have_all_responded = false;
         fixture
     }
 }
 
 #[test]
 fn lowest_id_claims_after_the_election_delay() {
-    let mut lowest = World::new("a", &["b", "c"]);
+    let mut lowest = Fixture::new("a", &["b", "c"]);
     assert_eq!(
-        lowest.pass_until(60_000),
+        lowest.run_until(60_000),
         Some((10_000, Decision::Claim(Term(1))))
     );
     assert_eq!(*lowest.leadership.role(), Role::Leader(Term(1)));
@@ -103,96 +103,96 @@ fn lowest_id_claims_after_the_election_delay() {
 
 #[test]
 fn delay_is_short_once_all_nodes_have_responded() {
-    let mut lowest = World::new("a", &["b", "c"]);
-    lowest.seen.has_everyone_answered = true;
+    let mut lowest = Fixture::new("a", &["b", "c"]);
+    lowest.observation.have_all_responded = true;
     assert_eq!(
-        lowest.pass_until(60_000),
+        lowest.run_until(60_000),
         Some((1_500, Decision::Claim(Term(1))))
     );
 }
 
 #[test]
 fn higher_ids_claim_at_staggered_times() {
-    let mut second = World::new("b", &["a", "c"]);
+    let mut second = Fixture::new("b", &["a", "c"]);
     assert_eq!(
-        second.pass_until(60_000),
+        second.run_until(60_000),
         Some((11_500, Decision::Claim(Term(1))))
     );
-    let mut third = World::new("c", &["a", "b"]);
+    let mut third = Fixture::new("c", &["a", "b"]);
     assert_eq!(
-        third.pass_until(60_000),
+        third.run_until(60_000),
         Some((13_000, Decision::Claim(Term(1))))
     );
 }
 
 #[test]
 fn live_claim_is_followed_indefinitely() {
-    let mut fixture = World::new("a", &["b", "c"]);
-    fixture.set(other("c", Presence::Live, Some(4)));
-    assert_eq!(fixture.pass_until(120_000), None);
+    let mut fixture = Fixture::new("a", &["b", "c"]);
+    fixture.set_peer(peer("c", Presence::Live, Some(4)));
+    assert_eq!(fixture.run_until(120_000), None);
     assert_eq!(*fixture.leadership.role(), Role::Follower(id("c"), Term(4)));
 }
 
 #[test]
 fn highest_term_wins_and_ties_go_to_the_lowest_id() {
-    let mut fixture = World::new("d", &["a"]);
-    fixture.set(other("b", Presence::Live, Some(4)));
-    fixture.set(other("c", Presence::Live, Some(4)));
-    fixture.look();
+    let mut fixture = Fixture::new("d", &["a"]);
+    fixture.set_peer(peer("b", Presence::Live, Some(4)));
+    fixture.set_peer(peer("c", Presence::Live, Some(4)));
+    fixture.step();
     assert_eq!(*fixture.leadership.role(), Role::Follower(id("b"), Term(4)));
-    fixture.set(other("c", Presence::Live, Some(5)));
-    fixture.look();
+    fixture.set_peer(peer("c", Presence::Live, Some(5)));
+    fixture.step();
     assert_eq!(*fixture.leadership.role(), Role::Follower(id("c"), Term(5)));
 }
 
 #[test]
 fn dead_and_ineligible_claims_only_raise_the_term() {
-    let mut fixture = World::new("a", &[]);
-    fixture.set(other("b", Presence::Silent, Some(7)));
-    fixture.set(Candidate {
-        is_fit: false,
-        ..other("c", Presence::Live, Some(8))
+    let mut fixture = Fixture::new("a", &[]);
+    fixture.set_peer(peer("b", Presence::Silent, Some(7)));
+    fixture.set_peer(Candidate {
+        is_eligible: false,
+        ..peer("c", Presence::Live, Some(8))
     });
     assert_eq!(
-        fixture.pass_until(60_000),
+        fixture.run_until(60_000),
         Some((10_000, Decision::Claim(Term(9))))
     );
 }
 
 #[test]
 fn exited_leader_is_replaced_quickly() {
-    let mut fixture = World::new("a", &["b"]);
-    fixture.set(other("c", Presence::Live, Some(3)));
-    assert_eq!(fixture.pass_until(30_000), None);
-    fixture.set(other("c", Presence::Gone, Some(3)));
+    let mut fixture = Fixture::new("a", &["b"]);
+    fixture.set_peer(peer("c", Presence::Live, Some(3)));
+    assert_eq!(fixture.run_until(30_000), None);
+    fixture.set_peer(peer("c", Presence::Gone, Some(3)));
     assert_eq!(
-        fixture.pass_until(60_000),
+        fixture.run_until(60_000),
         Some((31_600, Decision::Claim(Term(4))))
     );
 }
 
 #[test]
 fn silent_leader_gets_the_full_delay() {
-    let mut fixture = World::new("a", &["b"]);
-    fixture.set(other("c", Presence::Live, Some(3)));
-    assert_eq!(fixture.pass_until(30_000), None);
-    fixture.set(other("c", Presence::Silent, Some(3)));
+    let mut fixture = Fixture::new("a", &["b"]);
+    fixture.set_peer(peer("c", Presence::Live, Some(3)));
+    assert_eq!(fixture.run_until(30_000), None);
+    fixture.set_peer(peer("c", Presence::Silent, Some(3)));
     assert_eq!(
-        fixture.pass_until(60_000),
+        fixture.run_until(60_000),
         Some((40_100, Decision::Claim(Term(4))))
     );
 }
 
 /// Returns node `a` after following `c` for 30 s. `c` is now silent, and has been unreachable since `unreachable_ms`.
-fn unanswered(unreachable_ms: u64) -> World {
-    let mut fixture = World::new("a", &["b"]);
-    fixture.seen.is_majority_connected = true;
-    fixture.set(other("c", Presence::Live, Some(3)));
-    assert_eq!(fixture.pass_until(30_000), None);
+fn with_unreachable_leader(unreachable_ms: u64) -> Fixture {
+    let mut fixture = Fixture::new("a", &["b"]);
+    fixture.observation.is_majority_connected = true;
+    fixture.set_peer(peer("c", Presence::Live, Some(3)));
+    assert_eq!(fixture.run_until(30_000), None);
     let since = fixture.start + Duration::from_millis(unreachable_ms);
-    fixture.set(Candidate {
-        unanswered_since: Some(since),
-        ..other("c", Presence::Silent, Some(3))
+    fixture.set_peer(Candidate {
+        unreachable_since: Some(since),
+        ..peer("c", Presence::Silent, Some(3))
     });
     fixture
 }
@@ -200,12 +200,12 @@ fn unanswered(unreachable_ms: u64) -> World {
 #[test]
 fn unreachable_leader_is_replaced_sooner_with_a_majority() {
     assert_eq!(
-        unanswered(28_000).pass_until(60_000),
+        with_unreachable_leader(28_000).run_until(60_000),
         Some((34_000, Decision::Claim(Term(4)))),
         "six intervals after its connection broke"
     );
     assert_eq!(
-        unanswered(1_000).pass_until(60_000),
+        with_unreachable_leader(1_000).run_until(60_000),
         Some((33_100, Decision::Claim(Term(4)))),
         "an old connection failure is weak evidence"
     );
@@ -213,32 +213,32 @@ fn unreachable_leader_is_replaced_sooner_with_a_majority() {
 
 #[test]
 fn unreachable_leader_gets_the_full_delay_without_a_majority() {
-    let mut fixture = unanswered(28_000);
-    fixture.seen.is_majority_connected = false;
+    let mut fixture = with_unreachable_leader(28_000);
+    fixture.observation.is_majority_connected = false;
     assert_eq!(
-        fixture.pass_until(60_000),
+        fixture.run_until(60_000),
         Some((40_100, Decision::Claim(Term(4))))
     );
 }
 
 #[test]
 fn unreachable_leader_is_kept_while_its_heartbeats_arrive() {
-    let mut fixture = unanswered(28_000);
-    fixture.set(Candidate {
-        unanswered_since: Some(fixture.start),
-        ..other("c", Presence::Live, Some(3))
+    let mut fixture = with_unreachable_leader(28_000);
+    fixture.set_peer(Candidate {
+        unreachable_since: Some(fixture.start),
+        ..peer("c", Presence::Live, Some(3))
     });
-    assert_eq!(fixture.pass_until(60_000), None);
+    assert_eq!(fixture.run_until(60_000), None);
     assert_eq!(*fixture.leadership.role(), Role::Follower(id("c"), Term(3)));
 }
 
 #[test]
 fn stalled_node_always_waits_the_full_delay() {
-    let mut fixture = unanswered(28_000);
+    let mut fixture = with_unreachable_leader(28_000);
     fixture.now += Duration::from_secs(20);
     let resumed_at = fixture.now;
-    assert_eq!(fixture.look(), Decision::Stay);
-    let (elapsed_ms, decision) = fixture.pass_until(90_000).unwrap();
+    assert_eq!(fixture.step(), Decision::NoChange);
+    let (elapsed_ms, decision) = fixture.run_until(90_000).unwrap();
     assert_eq!(decision, Decision::Claim(Term(4)));
     let claimed_at = fixture.start + Duration::from_millis(elapsed_ms);
     assert_eq!(claimed_at - resumed_at, Duration::from_secs(10));
@@ -246,25 +246,25 @@ fn stalled_node_always_waits_the_full_delay() {
 
 #[test]
 fn confirmed_exit_shortens_the_delay() {
-    let mut fixture = World::new("a", &["b"]);
-    fixture.set(other("c", Presence::Live, Some(3)));
-    fixture.pass_until(30_000);
-    fixture.set(other("c", Presence::Silent, Some(3)));
-    assert_eq!(fixture.pass_until(35_000), None);
-    fixture.set(other("c", Presence::Gone, Some(3)));
+    let mut fixture = Fixture::new("a", &["b"]);
+    fixture.set_peer(peer("c", Presence::Live, Some(3)));
+    fixture.run_until(30_000);
+    fixture.set_peer(peer("c", Presence::Silent, Some(3)));
+    assert_eq!(fixture.run_until(35_000), None);
+    fixture.set_peer(peer("c", Presence::Gone, Some(3)));
     assert_eq!(
-        fixture.pass_until(60_000),
+        fixture.run_until(60_000),
         Some((35_100, Decision::Claim(Term(4))))
     );
 }
 
 #[test]
 fn newly_started_node_delays_replacing_the_leader() {
-    let mut fixture = World::new("a", &["b"]);
-    fixture.set(other("c", Presence::Live, Some(3)));
-    assert_eq!(fixture.pass_until(2_000), None);
-    fixture.set(other("c", Presence::Gone, Some(3)));
-    let (elapsed_ms, decision) = fixture.pass_until(60_000).unwrap();
+    let mut fixture = Fixture::new("a", &["b"]);
+    fixture.set_peer(peer("c", Presence::Live, Some(3)));
+    assert_eq!(fixture.run_until(2_000), None);
+    fixture.set_peer(peer("c", Presence::Gone, Some(3)));
+    let (elapsed_ms, decision) = fixture.run_until(60_000).unwrap();
     assert_eq!(decision, Decision::Claim(Term(4)));
     assert_eq!(
         elapsed_ms, 10_000,
@@ -274,81 +274,81 @@ fn newly_started_node_delays_replacing_the_leader() {
 
 #[test]
 fn leader_that_returns_in_time_is_kept() {
-    let mut fixture = World::new("a", &["b"]);
-    fixture.set(other("c", Presence::Live, Some(3)));
-    fixture.pass_until(30_000);
-    fixture.set(other("c", Presence::Silent, Some(3)));
-    assert_eq!(fixture.pass_until(39_000), None);
-    fixture.set(other("c", Presence::Live, Some(3)));
-    assert_eq!(fixture.pass_until(39_500), None);
+    let mut fixture = Fixture::new("a", &["b"]);
+    fixture.set_peer(peer("c", Presence::Live, Some(3)));
+    fixture.run_until(30_000);
+    fixture.set_peer(peer("c", Presence::Silent, Some(3)));
+    assert_eq!(fixture.run_until(39_000), None);
+    fixture.set_peer(peer("c", Presence::Live, Some(3)));
+    assert_eq!(fixture.run_until(39_500), None);
     assert_eq!(*fixture.leadership.role(), Role::Follower(id("c"), Term(3)));
     // The delay restarts with the next silence.
-    fixture.set(other("c", Presence::Silent, Some(3)));
+    fixture.set_peer(peer("c", Presence::Silent, Some(3)));
     assert_eq!(
-        fixture.pass_until(90_000),
+        fixture.run_until(90_000),
         Some((49_600, Decision::Claim(Term(4))))
     );
 }
 
 #[test]
 fn joining_lower_id_does_not_preempt_the_leader() {
-    let mut fixture = World::leading("b", &["c"]);
-    fixture.set(other("a", Presence::Live, None));
-    assert_eq!(fixture.pass_until(60_000), None);
+    let mut fixture = Fixture::new_leader("b", &["c"]);
+    fixture.set_peer(peer("a", Presence::Live, None));
+    assert_eq!(fixture.run_until(60_000), None);
     assert!(matches!(fixture.leadership.role(), Role::Leader(_)));
 }
 
 #[test]
 fn leader_steps_down_for_a_winning_claim() {
-    let mut fixture = World::leading("b", &["a", "c"]);
-    fixture.set(other("c", Presence::Live, Some(1)));
+    let mut fixture = Fixture::new_leader("b", &["a", "c"]);
+    fixture.set_peer(peer("c", Presence::Live, Some(1)));
     assert_eq!(
-        fixture.look(),
-        Decision::Stay,
+        fixture.step(),
+        Decision::NoChange,
         "an equal claim from a higher ID loses"
     );
-    fixture.set(other("c", Presence::Live, Some(2)));
-    assert_eq!(fixture.look(), Decision::Yield);
+    fixture.set_peer(peer("c", Presence::Live, Some(2)));
+    assert_eq!(fixture.step(), Decision::StepDown);
     assert_eq!(*fixture.leadership.role(), Role::Follower(id("c"), Term(2)));
 
-    let mut fixture = World::leading("b", &["a", "c"]);
-    fixture.set(other("a", Presence::Live, Some(1)));
-    assert_eq!(fixture.look(), Decision::Yield);
+    let mut fixture = Fixture::new_leader("b", &["a", "c"]);
+    fixture.set_peer(peer("a", Presence::Live, Some(1)));
+    assert_eq!(fixture.step(), Decision::StepDown);
 }
 
 #[test]
 fn leader_claims_above_a_dead_nodes_higher_term() {
-    let mut fixture = World::leading("a", &["b"]);
-    fixture.set(other("c", Presence::Silent, Some(9)));
-    assert_eq!(fixture.look(), Decision::Claim(Term(10)));
+    let mut fixture = Fixture::new_leader("a", &["b"]);
+    fixture.set_peer(peer("c", Presence::Silent, Some(9)));
+    assert_eq!(fixture.step(), Decision::Claim(Term(10)));
     assert_eq!(*fixture.leadership.role(), Role::Leader(Term(10)));
-    assert_eq!(fixture.look(), Decision::Stay);
+    assert_eq!(fixture.step(), Decision::NoChange);
 }
 
 #[test]
 fn unpersisted_claim_is_retried() {
-    let mut fixture = World::new("a", &[]);
-    fixture.seen.has_everyone_answered = true;
+    let mut fixture = Fixture::new("a", &[]);
+    fixture.observation.have_all_responded = true;
     fixture.now += Duration::from_millis(900);
-    fixture.leadership.observe(fixture.now, &fixture.seen);
+    fixture.leadership.observe(fixture.now, &fixture.observation);
     fixture.now += Duration::from_millis(900);
     assert_eq!(
-        fixture.leadership.observe(fixture.now, &fixture.seen),
+        fixture.leadership.observe(fixture.now, &fixture.observation),
         Decision::Claim(Term(1))
     );
     assert!(!matches!(fixture.leadership.role(), Role::Leader(_)));
     fixture.now += Duration::from_millis(100);
     assert_eq!(
-        fixture.leadership.observe(fixture.now, &fixture.seen),
+        fixture.leadership.observe(fixture.now, &fixture.observation),
         Decision::Claim(Term(1))
     );
 }
 
 #[test]
 fn ineligible_node_neither_claims_nor_keeps_leading() {
-    let mut fixture = World::new("a", &["b"]);
-    fixture.seen.unfit = Some("no route".into());
-    assert_eq!(fixture.pass_until(60_000), None);
+    let mut fixture = Fixture::new("a", &["b"]);
+    fixture.observation.unfit = Some("no route".into());
+    assert_eq!(fixture.run_until(60_000), None);
     assert_eq!(
         *fixture.leadership.role(),
         Role::Unfit {
@@ -356,9 +356,9 @@ fn ineligible_node_neither_claims_nor_keeps_leading() {
         }
     );
 
-    let mut fixture = World::leading("a", &["b"]);
-    fixture.seen.unfit = Some("no route".into());
-    assert_eq!(fixture.look(), Decision::Yield);
+    let mut fixture = Fixture::new_leader("a", &["b"]);
+    fixture.observation.unfit = Some("no route".into());
+    assert_eq!(fixture.step(), Decision::StepDown);
     assert_eq!(fixture.leadership.claim(), None);
 }
 
@@ -366,142 +366,142 @@ fn ineligible_node_neither_claims_nor_keeps_leading() {
 fn settling_peers_are_skipped_during_failover() {
     let settling = |name| Candidate {
         is_settling: true,
-        ..other(name, Presence::Live, None)
+        ..peer(name, Presence::Live, None)
     };
-    let mut fixture = World::new("c", &["a", "b"]);
-    fixture.set(other("d", Presence::Live, Some(3)));
-    assert_eq!(fixture.pass_until(30_000), None);
-    fixture.set(settling("a"));
-    fixture.set(settling("b"));
-    fixture.set(other("d", Presence::Gone, Some(3)));
+    let mut fixture = Fixture::new("c", &["a", "b"]);
+    fixture.set_peer(peer("d", Presence::Live, Some(3)));
+    assert_eq!(fixture.run_until(30_000), None);
+    fixture.set_peer(settling("a"));
+    fixture.set_peer(settling("b"));
+    fixture.set_peer(peer("d", Presence::Gone, Some(3)));
     assert_eq!(
-        fixture.pass_until(60_000),
+        fixture.run_until(60_000),
         Some((31_600, Decision::Claim(Term(4))))
     );
 }
 
 #[test]
 fn settling_peers_keep_their_slot_in_a_new_fleet() {
-    let mut fixture = World::new("b", &[]);
+    let mut fixture = Fixture::new("b", &[]);
     let lower = Candidate {
         is_settling: true,
-        ..other("a", Presence::Live, None)
+        ..peer("a", Presence::Live, None)
     };
-    fixture.set(lower.clone());
+    fixture.set_peer(lower.clone());
     assert!(fixture.leadership.is_settling(fixture.now));
     assert_eq!(
-        fixture.pass_until(60_000),
+        fixture.run_until(60_000),
         Some((11_500, Decision::Claim(Term(1))))
     );
     assert!(!fixture.leadership.is_settling(fixture.now));
     // Once all nodes have responded, settling ends, so the lower ID keeps its slot.
-    let mut fixture = World::new("b", &[]);
-    fixture.set(other("c", Presence::Live, Some(3)));
-    assert_eq!(fixture.pass_until(30_000), None);
-    fixture.set(lower);
-    fixture.set(other("c", Presence::Gone, Some(3)));
-    fixture.seen.has_everyone_answered = true;
+    let mut fixture = Fixture::new("b", &[]);
+    fixture.set_peer(peer("c", Presence::Live, Some(3)));
+    assert_eq!(fixture.run_until(30_000), None);
+    fixture.set_peer(lower);
+    fixture.set_peer(peer("c", Presence::Gone, Some(3)));
+    fixture.observation.have_all_responded = true;
     assert_eq!(
-        fixture.pass_until(60_000),
+        fixture.run_until(60_000),
         Some((33_100, Decision::Claim(Term(4))))
     );
 }
 
 #[test]
 fn resigned_leader_is_replaced_quickly() {
-    let mut fixture = World::new("a", &["b"]);
-    fixture.set(other("c", Presence::Live, Some(3)));
-    assert_eq!(fixture.pass_until(30_000), None);
-    fixture.set(Candidate {
-        is_fit: false,
-        ..other("c", Presence::Live, None)
+    let mut fixture = Fixture::new("a", &["b"]);
+    fixture.set_peer(peer("c", Presence::Live, Some(3)));
+    assert_eq!(fixture.run_until(30_000), None);
+    fixture.set_peer(Candidate {
+        is_eligible: false,
+        ..peer("c", Presence::Live, None)
     });
     assert_eq!(
-        fixture.pass_until(60_000),
+        fixture.run_until(60_000),
         Some((31_600, Decision::Claim(Term(4))))
     );
 }
 
 #[test]
 fn stalled_leader_waits_before_resuming() {
-    let mut fixture = World::leading("a", &["b"]);
+    let mut fixture = Fixture::new_leader("a", &["b"]);
     fixture.now += Duration::from_secs(8);
-    assert_eq!(fixture.look(), Decision::Stay);
+    assert_eq!(fixture.step(), Decision::NoChange);
     assert!(matches!(fixture.leadership.role(), Role::Settling { .. }));
     let stalled_at = fixture.now;
     while !matches!(fixture.leadership.role(), Role::Leader(_)) {
         fixture.now += Duration::from_millis(100);
-        assert_eq!(fixture.look(), Decision::Stay);
+        assert_eq!(fixture.step(), Decision::NoChange);
     }
     assert_eq!(fixture.now - stalled_at, Duration::from_secs(10));
 }
 
 #[test]
 fn stalled_leader_yields_to_its_replacement() {
-    let mut fixture = World::leading("a", &["b"]);
+    let mut fixture = Fixture::new_leader("a", &["b"]);
     fixture.now += Duration::from_secs(60);
-    assert_eq!(fixture.look(), Decision::Stay);
-    fixture.set(other("b", Presence::Live, Some(2)));
-    assert_eq!(fixture.look(), Decision::Yield);
+    assert_eq!(fixture.step(), Decision::NoChange);
+    fixture.set_peer(peer("b", Presence::Live, Some(2)));
+    assert_eq!(fixture.step(), Decision::StepDown);
 }
 
 #[test]
 fn short_stall_needs_only_a_short_wait() {
-    let mut fixture = World::leading("a", &["b"]);
+    let mut fixture = Fixture::new_leader("a", &["b"]);
     fixture.now += Duration::from_millis(2_500);
-    fixture.look();
+    fixture.step();
     let stalled_at = fixture.now;
     while !matches!(fixture.leadership.role(), Role::Leader(_)) {
         fixture.now += Duration::from_millis(100);
-        fixture.look();
+        fixture.step();
     }
     assert_eq!(fixture.now - stalled_at, Duration::from_millis(1_500));
 }
 
 #[test]
 fn stalled_follower_does_not_claim_on_stale_observations() {
-    let mut fixture = World::new("a", &["b"]);
-    fixture.set(other("c", Presence::Live, Some(3)));
-    assert_eq!(fixture.pass_until(30_000), None);
-    fixture.set(other("c", Presence::Gone, Some(3)));
-    fixture.look();
+    let mut fixture = Fixture::new("a", &["b"]);
+    fixture.set_peer(peer("c", Presence::Live, Some(3)));
+    assert_eq!(fixture.run_until(30_000), None);
+    fixture.set_peer(peer("c", Presence::Gone, Some(3)));
+    fixture.step();
     fixture.now += Duration::from_secs(20);
-    fixture.seen.has_everyone_answered = true;
-    assert_eq!(fixture.look(), Decision::Stay);
-    let (elapsed_ms, _) = fixture.pass_until(120_000).unwrap();
+    fixture.observation.have_all_responded = true;
+    assert_eq!(fixture.step(), Decision::NoChange);
+    let (elapsed_ms, _) = fixture.run_until(120_000).unwrap();
     assert_eq!(elapsed_ms, 60_000, "ten seconds after the stall ended");
 }
 
 #[test]
 fn idle_period_is_not_a_stall() {
-    let mut fixture = World::leading("a", &["b"]);
+    let mut fixture = Fixture::new_leader("a", &["b"]);
     for _ in 0..3 {
         fixture.now += Duration::from_millis(900);
-        fixture.leadership.notice_stall(fixture.now);
+        fixture.leadership.record_activity(fixture.now);
     }
-    fixture.look();
+    fixture.step();
     assert!(matches!(fixture.leadership.role(), Role::Leader(_)));
     fixture.now += Duration::from_millis(1_900);
-    fixture.look();
+    fixture.step();
     assert!(
         matches!(fixture.leadership.role(), Role::Leader(_)),
         "the stall was too short for a replacement"
     );
     fixture.now += Duration::from_millis(2_100);
-    fixture.leadership.notice_stall(fixture.now);
-    fixture.look();
+    fixture.leadership.record_activity(fixture.now);
+    fixture.step();
     assert!(matches!(fixture.leadership.role(), Role::Settling { .. }));
 }
 
 /// Returns node `b` after following `a` for 30 s. `a` now has the given `presence` and is unresponsive.
-fn unheard(presence: Presence) -> World {
-    let mut fixture = World::new("b", &["c"]);
-    fixture.set(other("a", Presence::Live, Some(3)));
-    assert_eq!(fixture.pass_until(30_000), None);
-    assert!(!fixture.leadership.is_to_ask(fixture.now, &fixture.seen));
-    fixture.set(Candidate {
-        is_heard: false,
-        ..other("a", presence, Some(3))
+fn with_unresponsive_leader(presence: Presence) -> Fixture {
+    let mut fixture = Fixture::new("b", &["c"]);
+    fixture.set_peer(peer("a", Presence::Live, Some(3)));
+    assert_eq!(fixture.run_until(30_000), None);
+    assert!(!fixture.leadership.should_start_succession(fixture.now, &fixture.observation));
+    fixture.set_peer(Candidate {
+        is_responsive: false,
+        ..peer("a", presence, Some(3))
     });
     fixture
 }
@@ -509,50 +509,50 @@ fn unheard(presence: Presence) -> World {
 #[test]
 fn succession_starts_immediately_and_claims_the_promised_term() {
     for presence in [Presence::Gone, Presence::Live] {
-        let mut fixture = unheard(presence);
-        assert_eq!(fixture.look(), Decision::Stay);
-        assert!(fixture.leadership.is_to_ask(fixture.now, &fixture.seen));
-        assert!(!fixture.leadership.is_to_ask(fixture.now, &fixture.seen), "one attempt at a time");
-        let delay = fixture.leadership.succession_ended(fixture.now, Some(Term(4)));
+        let mut fixture = with_unresponsive_leader(presence);
+        assert_eq!(fixture.step(), Decision::NoChange);
+        assert!(fixture.leadership.should_start_succession(fixture.now, &fixture.observation));
+        assert!(!fixture.leadership.should_start_succession(fixture.now, &fixture.observation), "one attempt at a time");
+        let delay = fixture.leadership.on_succession_finished(fixture.now, Some(Term(4)));
         assert!(delay.is_zero());
-        fixture.seen.highest_term = Term(4);
-        assert_eq!(fixture.look(), Decision::Claim(Term(4)));
+        fixture.observation.highest_term = Term(4);
+        assert_eq!(fixture.step(), Decision::Claim(Term(4)));
     }
 }
 
 #[test]
 fn promised_term_is_discarded_after_a_higher_claim() {
-    let mut fixture = unheard(Presence::Live);
-    fixture.look();
-    assert!(fixture.leadership.is_to_ask(fixture.now, &fixture.seen));
-    fixture.leadership.succession_ended(fixture.now, Some(Term(4)));
-    fixture.set(other("c", Presence::Live, Some(5)));
-    assert_eq!(fixture.look(), Decision::Stay);
+    let mut fixture = with_unresponsive_leader(Presence::Live);
+    fixture.step();
+    assert!(fixture.leadership.should_start_succession(fixture.now, &fixture.observation));
+    fixture.leadership.on_succession_finished(fixture.now, Some(Term(4)));
+    fixture.set_peer(peer("c", Presence::Live, Some(5)));
+    assert_eq!(fixture.step(), Decision::NoChange);
     assert_eq!(*fixture.leadership.role(), Role::Follower(id("c"), Term(5)));
 }
 
 #[test]
 fn election_winner_follows_a_leader_that_appeared_meanwhile() {
-    let mut fixture = unheard(Presence::Gone);
-    fixture.look();
-    assert!(fixture.leadership.is_to_ask(fixture.now, &fixture.seen));
-    fixture.set(other("c", Presence::Live, Some(4)));
-    fixture.leadership.succession_ended(fixture.now, Some(Term(5)));
-    fixture.seen.highest_term = Term(5);
-    assert_eq!(fixture.look(), Decision::Stay);
+    let mut fixture = with_unresponsive_leader(Presence::Gone);
+    fixture.step();
+    assert!(fixture.leadership.should_start_succession(fixture.now, &fixture.observation));
+    fixture.set_peer(peer("c", Presence::Live, Some(4)));
+    fixture.leadership.on_succession_finished(fixture.now, Some(Term(5)));
+    fixture.observation.highest_term = Term(5);
+    assert_eq!(fixture.step(), Decision::NoChange);
     assert_eq!(*fixture.leadership.role(), Role::Follower(id("c"), Term(4)));
 }
 
 #[test]
 fn succession_attempts_back_off() {
-    let mut fixture = unheard(Presence::Live);
+    let mut fixture = with_unresponsive_leader(Presence::Live);
     let mut attempts = 0;
     for _ in 0..100 {
         fixture.now += Duration::from_millis(100);
-        fixture.look();
-        if fixture.leadership.is_to_ask(fixture.now, &fixture.seen) {
+        fixture.step();
+        if fixture.leadership.should_start_succession(fixture.now, &fixture.observation) {
             attempts += 1;
-            fixture.leadership.succession_ended(fixture.now, None);
+            fixture.leadership.on_succession_finished(fixture.now, None);
         }
     }
     assert!((5..10).contains(&attempts), "{attempts} attempts in 10 s");
@@ -560,34 +560,34 @@ fn succession_attempts_back_off() {
 
 #[test]
 fn succession_attempts_are_staggered_by_id() {
-    let mut fixture = unheard(Presence::Gone);
-    fixture.set(other("a0", Presence::Live, None));
-    fixture.look();
-    assert!(!fixture.leadership.is_to_ask(fixture.now, &fixture.seen));
+    let mut fixture = with_unresponsive_leader(Presence::Gone);
+    fixture.set_peer(peer("a0", Presence::Live, None));
+    fixture.step();
+    assert!(!fixture.leadership.should_start_succession(fixture.now, &fixture.observation));
     fixture.now += Duration::from_millis(250);
-    fixture.look();
-    assert!(fixture.leadership.is_to_ask(fixture.now, &fixture.seen));
+    fixture.step();
+    assert!(fixture.leadership.should_start_succession(fixture.now, &fixture.observation));
 }
 
 #[test]
 fn stalled_node_does_not_start_a_succession() {
-    let mut fixture = unheard(Presence::Live);
+    let mut fixture = with_unresponsive_leader(Presence::Live);
     fixture.now += Duration::from_secs(2);
-    fixture.look();
-    assert!(!fixture.leadership.is_to_ask(fixture.now, &fixture.seen));
+    fixture.step();
+    assert!(!fixture.leadership.should_start_succession(fixture.now, &fixture.observation));
 }
 
 #[test]
 fn only_the_named_successor_claims_immediately() {
-    for (local_id, expected) in [("b", Decision::Claim(Term(4))), ("c", Decision::Stay)] {
-        let mut fixture = World::new(local_id, &[]);
-        let leader = other("a", Presence::Live, Some(3));
-        fixture.set(leader.clone());
-        assert_eq!(fixture.pass_until(5_000), None);
-        fixture.set(Candidate {
+    for (local_id, expected) in [("b", Decision::Claim(Term(4))), ("c", Decision::NoChange)] {
+        let mut fixture = Fixture::new(local_id, &[]);
+        let leader = peer("a", Presence::Live, Some(3));
+        fixture.set_peer(leader.clone());
+        assert_eq!(fixture.run_until(5_000), None);
+        fixture.set_peer(Candidate {
             successor: Some(id("b")),
             ..leader
         });
-        assert_eq!(fixture.look(), expected);
+        assert_eq!(fixture.step(), expected);
     }
 }

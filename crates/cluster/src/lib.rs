@@ -49,8 +49,8 @@
     )
 )]
 
-mod absent;
-mod assembly;
+mod absent_node;
+mod startup;
 mod clock;
 mod cluster;
 mod config;
@@ -59,11 +59,11 @@ mod driver;
 mod exchange;
 mod facts;
 mod fleet_identity;
-mod forming;
+mod bootstrap;
 mod gather;
 mod gossip;
 mod gossip_reader;
-mod hanging;
+mod hung_disk;
 mod heartbeats;
 pub mod history;
 pub mod leadership;
@@ -81,7 +81,7 @@ mod store;
 mod succession;
 mod terms;
 mod throttle;
-mod twin;
+mod duplicate_node;
 pub mod view;
 mod vote;
 mod write;
@@ -92,18 +92,18 @@ mod write;
 /// return. This crate's tasks drive the same code.
 pub mod machines {
     pub use crate::clock::Clock;
-    pub use crate::documents::{AdoptError, Documents, Gathered, Outcome};
-    pub use crate::exchange::answer::{self, Refusal};
-    pub use crate::exchange::client::{AskError, PushOutcome};
+    pub use crate::documents::{AdoptError, Documents, GatherOutcome, AdoptOutcome};
+    pub use crate::exchange::handlers::{self, HandlerError};
+    pub use crate::exchange::client::{PeerCallError, PushOutcome};
     pub use crate::facts::{Facts, blank_report};
     pub use crate::gather::{GatherError, rules as gather};
     pub use crate::links::LinkStatus;
-    pub use crate::membership::{Looked, Membership, MembershipConfig, OwnReport, Surroundings};
+    pub use crate::membership::{MembershipUpdate, Membership, MembershipConfig, LocalReport, MembershipInputs};
     pub use crate::repair::{RepairError, rules as repair};
     pub use crate::roster::{GossipNode, GossipState};
     pub use crate::seeds::ResolvedSeeds;
     pub use crate::storage::{Promises, Storage};
-    pub use crate::store::{Change, HistoryRecord, KnownMember};
+    pub use crate::store::{StoreChange, HistoryRecord, KnownMember};
     pub use crate::succession::rules as succession;
     pub use crate::terms::{MAX_TERM_STEP, is_far_above};
     pub use crate::vote::TermVote;
@@ -111,7 +111,7 @@ pub mod machines {
 
     /// The behaviour of a node whose disk is unresponsive.
     pub mod hanging {
-        pub use crate::hanging::{PATIENCE, follow, say};
+        pub use crate::hung_disk::{DISK_TIMEOUT, leadership_status, degraded_facts};
     }
 }
 
@@ -127,20 +127,20 @@ mod proto {
     tonic::include_proto!("hafleet.v1");
 }
 
-pub use absent::Absent;
-pub use cluster::{Cluster, ClusterError, Erased};
+pub use absent_node::AbsentNode;
+pub use cluster::{Cluster, ClusterError, EraseSummary};
 pub use config::{
-    ClusterConfig, HISTORY_BYTES, HISTORY_LIMIT, KeyShares, MEMBER_RETENTION, ReadRemoved, Timing,
+    ClusterConfig, HISTORY_BYTES, HISTORY_LIMIT, KeyProvider, MEMBER_RETENTION, RemovedNodesParser, Timing,
 };
 pub use exchange::server::PeerService;
 pub use leadership::Role;
 pub use limits::{MAX_BODY_LEN, MAX_COMMENT_LEN};
 pub use network::Network;
-pub use revocation_check::{Inquiry, StartupRevocationCheck};
+pub use revocation_check::{RevocationQuery, StartupRevocationCheck};
 pub use store::{Conflict, ConflictReason, Store, StoreError};
-pub use twin::find_twin;
-pub use view::{LinkState, Liveness, Member, SeedsShort, Side, Standing, View};
-pub use write::{Confirmed, Expect, Holding, WriteError, WriteRequest, Written};
+pub use duplicate_node::find_duplicate_node;
+pub use view::{LinkState, Liveness, Member, SeedShortfall, ConnectionSide, LeadershipStatus, View};
+pub use write::{ConfirmedRevision, Expect, ReplicationStatus, WriteError, WriteRequest, WriteReceipt};
 
 /// The gRPC service for peers, to be added to the agent's tonic server.
 pub type PeerServer = proto::peer_server::PeerServer<PeerService>;

@@ -22,30 +22,30 @@ use tokio_util::sync::CancellationToken;
 use tonic::Status;
 use tonic::transport::Channel;
 
-use crate::gossip::{Carrier, Inbox};
+use crate::gossip::{FrameSender, Inbox};
 use crate::limits::MAX_LINKS;
 use crate::network::Network;
-use crate::peer_set::{PeerSet, share_of_gossip};
+use crate::peer_set::{PeerSet, gossip_sample_rate};
 use crate::proto;
-use crate::twin::Twin;
+use crate::duplicate_node::DuplicateTracker;
 use crate::view::LinkState;
 
-use runner::Runner;
+use runner::LinkRunner;
 
 /// The number of frames that may be queued per peer.
 const QUEUE_LEN: usize = 16;
 /// The reconnection delay after the first failure. It doubles with each further failure.
-const FIRST_PAUSE: Duration = Duration::from_millis(50);
+const INITIAL_BACKOFF: Duration = Duration::from_millis(50);
 /// How long the first connection attempt may run before the peer counts as unreachable. The attempt itself times out
 /// later.
-const NO_ANSWER: Duration = Duration::from_millis(1500);
+const UNREACHABLE_AFTER: Duration = Duration::from_millis(1500);
 /// The initial delay between introductions to a peer. It doubles up to the maximum.
-const FIRST_INTRODUCTION: Duration = Duration::from_millis(200);
-const LAST_INTRODUCTION: Duration = Duration::from_secs(3);
+const INITIAL_INTRODUCTION_BACKOFF: Duration = Duration::from_millis(200);
+const MAX_INTRODUCTION_BACKOFF: Duration = Duration::from_secs(3);
 /// The maximum number of introductions started at one time.
-const INTRODUCTIONS: usize = 8;
+const MAX_INTRODUCTIONS: usize = 8;
 /// How long an unneeded connection stays open, because the two ends may not agree on the membership yet.
-const UNWANTED: Duration = Duration::from_secs(10);
+const IDLE_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// The current status of one link.
 #[derive(Debug, Clone)]
@@ -72,11 +72,11 @@ impl LinkStatus {
 #[derive(Debug)]
 pub(crate) struct Links {
     network: Arc<dyn Network>,
-    own_address: SocketAddr,
-    longest_pause: Duration,
-    table: Mutex<Table>,
+    local_address: SocketAddr,
+    max_backoff: Duration,
+    table: Mutex<LinkTable>,
     /// The most recent machine that tried to use this node's ID.
-    pub(crate) twin: Twin,
+    pub(crate) duplicates: DuplicateTracker,
     /// Receives the gossip that peers send on outgoing connections.
     inbox: OnceLock<Inbox>,
     /// Notified whenever a link's state changes.
@@ -85,10 +85,10 @@ pub(crate) struct Links {
 }
 
 #[derive(Debug, Default)]
-struct Table {
+struct LinkTable {
     links: HashMap<SocketAddr, Link>,
     /// The addresses that turned out to lead back to this node.
-    own: HashSet<SocketAddr>,
+    local_addresses: HashSet<SocketAddr>,
     /// The peers to which this node should be connected.
     peers: PeerSet,
     /// The addresses of all peers, for lazy connections in a fleet that is too large for a full mesh.
@@ -98,7 +98,7 @@ struct Table {
     /// The peers that gossip with this node but have no outgoing link.
     callers: HashSet<SocketAddr>,
     /// The response streams of incoming gossip connections.
-    ways_back: HashMap<SocketAddr, Back>,
+    reverse_streams: HashMap<SocketAddr, ReverseSender>,
 }
 
 #[derive(Debug)]
@@ -106,12 +106,12 @@ struct Link {
     queue: mpsc::Sender<Bytes>,
     status: LinkStatus,
     /// The last time at which either end needed the link.
-    wanted_at: Instant,
-    began_at: Instant,
+    last_needed_at: Instant,
+    created_at: Instant,
     /// The time of the next introduction and the number of attempts, while chitchat does not know the peer.
     introduction: Option<(Instant, u32)>,
     /// Interrupts the reconnection backoff.
-    hurry: Arc<Notify>,
+    retry_now: Arc<Notify>,
     stop: CancellationToken,
 }
 
@@ -123,17 +123,17 @@ impl Links {
         changed: Arc<Notify>,
         stop: CancellationToken,
     ) -> Arc<Self> {
-        let table = Table {
+        let table = LinkTable {
             links: HashMap::new(),
-            own: HashSet::from([local_address]),
-            ..Table::default()
+            local_addresses: HashSet::from([local_address]),
+            ..LinkTable::default()
         };
         Arc::new(Self {
             network,
-            own_address: local_address,
-            longest_pause: max_backoff,
+            local_address,
+            max_backoff,
             table: Mutex::new(table),
-            twin: Twin::default(),
+            duplicates: DuplicateTracker::default(),
             inbox: OnceLock::new(),
             changed,
             stop,
@@ -145,28 +145,28 @@ impl Links {
     }
 
     /// Sets the inbox for the gossip that peers send on outgoing connections.
-    pub(crate) fn hear(&self, inbox: Inbox) {
+    pub(crate) fn set_inbox(&self, inbox: Inbox) {
         // Each agent has one inbox, so a second call can be ignored.
         let _ = self.inbox.set(inbox);
     }
 
     /// Registers a stream for sending gossip to the peer at `address` over its own incoming connection.
-    pub(crate) fn open_way_back(&self, address: SocketAddr) -> (Back, BackStream) {
+    pub(crate) fn open_reverse_stream(&self, address: SocketAddr) -> (ReverseSender, ReverseStream) {
         let (sender, stream) = mpsc::channel(QUEUE_LEN);
-        self.table.lock().ways_back.insert(address, sender.clone());
+        self.table.lock().reverse_streams.insert(address, sender.clone());
         (sender, ReceiverStream::new(stream))
     }
 
     /// Unregisters a reverse stream after its connection has closed.
-    pub(crate) fn close_way_back(&self, address: SocketAddr, sender: &Back) {
+    pub(crate) fn close_reverse_stream(&self, address: SocketAddr, sender: &ReverseSender) {
         let mut table = self.table.lock();
         // A newer connection may have replaced it.
         if table
-            .ways_back
+            .reverse_streams
             .get(&address)
             .is_some_and(|current| current.same_channel(sender))
         {
-            table.ways_back.remove(&address);
+            table.reverse_streams.remove(&address);
         }
     }
 
@@ -174,10 +174,10 @@ impl Links {
     pub(crate) fn ensure(self: &Arc<Self>, address: SocketAddr) {
         let mut table = self.table.lock();
         if let Some(link) = table.links.get_mut(&address) {
-            link.wanted_at = Instant::now();
+            link.last_needed_at = Instant::now();
             return;
         }
-        if table.own.contains(&address) || self.stop.is_cancelled() {
+        if table.local_addresses.contains(&address) || self.stop.is_cancelled() {
             return;
         }
         if table.links.len() >= MAX_LINKS {
@@ -186,14 +186,14 @@ impl Links {
         }
         let (queue, frames) = mpsc::channel(QUEUE_LEN);
         let (retry_now, stop) = (Arc::new(Notify::new()), self.stop.child_token());
-        let runner = Runner {
+        let runner = LinkRunner {
             links: Arc::clone(self),
             address,
             frames,
-            hurry: Arc::clone(&retry_now),
+            retry_now: Arc::clone(&retry_now),
             stop: stop.clone(),
-            backoff: Backoff::new(FIRST_PAUSE, self.longest_pause.max(FIRST_PAUSE)),
-            told: None,
+            backoff: Backoff::new(INITIAL_BACKOFF, self.max_backoff.max(INITIAL_BACKOFF)),
+            last_logged_error: None,
         };
         let status = LinkStatus::new(LinkState::Connecting, None);
         table.links.insert(
@@ -201,10 +201,10 @@ impl Links {
             Link {
                 queue,
                 status,
-                wanted_at: Instant::now(),
-                began_at: Instant::now(),
+                last_needed_at: Instant::now(),
+                created_at: Instant::now(),
                 introduction: None,
-                hurry: retry_now,
+                retry_now,
                 stop,
             },
         );
@@ -212,15 +212,15 @@ impl Links {
     }
 
     /// Skips the reconnection backoff for `address`, because the peer is known to be up.
-    pub(crate) fn hurry(&self, address: SocketAddr) {
+    pub(crate) fn retry_now(&self, address: SocketAddr) {
         if let Some(link) = self.table.lock().links.get(&address) {
-            link.hurry.notify_one();
+            link.retry_now.notify_one();
         }
     }
 
     /// Closes the links to all other addresses, except those that are connecting or connected. Outside a full mesh,
     /// these are closed too after [`IDLE_TIMEOUT`].
-    pub(crate) fn keep_only(&self, addresses: &HashSet<SocketAddr>) {
+    pub(crate) fn retain(&self, addresses: &HashSet<SocketAddr>) {
         let mut table = self.table.lock();
         let is_full_mesh = table.peers.is_all();
         let now = Instant::now();
@@ -230,7 +230,7 @@ impl Links {
                 link.status.state,
                 LinkState::Connecting | LinkState::Connected
             ) && (is_full_mesh
-                || now.saturating_duration_since(link.wanted_at) < UNWANTED);
+                || now.saturating_duration_since(link.last_needed_at) < IDLE_TIMEOUT);
             let is_kept = is_in_use || addresses.contains(address);
             if !is_kept {
                 link.stop.cancel();
@@ -263,9 +263,9 @@ impl Links {
                 continue;
             }
             let (due, attempts) = link.introduction.unwrap_or((now, 0));
-            if due <= now && started.len() < INTRODUCTIONS {
+            if due <= now && started.len() < MAX_INTRODUCTIONS {
                 let attempts = attempts.saturating_add(1);
-                let delay = Backoff::new(FIRST_INTRODUCTION, LAST_INTRODUCTION).delay(attempts);
+                let delay = Backoff::new(INITIAL_INTRODUCTION_BACKOFF, MAX_INTRODUCTION_BACKOFF).delay(attempts);
                 let delay = delay.mul_f64(rand::rng().random_range(0.5..1.0));
                 link.introduction = Some((now + delay, attempts));
                 started.push(*address);
@@ -276,10 +276,10 @@ impl Links {
     }
 
     /// Returns the addresses whose connection broke and has not been restored, or never succeeded.
-    pub(crate) fn unanswered(&self, now: Instant) -> HashSet<SocketAddr> {
+    pub(crate) fn unreachable_addresses(&self, now: Instant) -> HashSet<SocketAddr> {
         let is_unreachable = |link: &Link| match &link.status.state {
             LinkState::Unreachable { .. } => true,
-            LinkState::Connecting => now.saturating_duration_since(link.began_at) > NO_ANSWER,
+            LinkState::Connecting => now.saturating_duration_since(link.created_at) > UNREACHABLE_AFTER,
             LinkState::Connected | LinkState::Refused { .. } => false,
         };
         let table = self.table.lock();
@@ -288,8 +288,8 @@ impl Links {
     }
 
     /// Returns the addresses that lead back to this node.
-    pub(crate) fn own_addresses(&self) -> HashSet<SocketAddr> {
-        self.table.lock().own.clone()
+    pub(crate) fn local_addresses(&self) -> HashSet<SocketAddr> {
+        self.table.lock().local_addresses.clone()
     }
 
     /// Returns the existing channel to `node`, or a lazily connecting one if the link has just closed or the fleet has
@@ -333,7 +333,7 @@ impl Links {
         connected
     }
 
-    fn set(&self, address: SocketAddr, change: impl FnOnce(&mut LinkStatus)) {
+    fn update_status(&self, address: SocketAddr, change: impl FnOnce(&mut LinkStatus)) {
         let mut table = self.table.lock();
         let Some(link) = table.links.get_mut(&address) else {
             return;
@@ -349,16 +349,16 @@ impl Links {
     }
 
     /// Records that `address` leads back to this node, and removes its link.
-    fn set_own(&self, address: SocketAddr) {
+    fn mark_local(&self, address: SocketAddr) {
         let mut table = self.table.lock();
         table.links.remove(&address);
-        table.own.insert(address);
+        table.local_addresses.insert(address);
         drop(table);
         self.changed.notify_one();
     }
 }
 
-impl Table {
+impl LinkTable {
     fn is_connected(&self, address: SocketAddr) -> bool {
         let link = self.links.get(&address);
         link.is_some_and(|link| link.status.state == LinkState::Connected)
@@ -369,7 +369,7 @@ impl Table {
     /// An opening message suits any peer, so a neighbour receives it if there is no link to the chosen peer. In a very
     /// large fleet only a fraction of these messages is sent, because their size grows with the fleet.
     fn destination(&mut self, to: SocketAddr, is_opening: bool) -> Option<SocketAddr> {
-        let PeerSet::Some { neighbours, .. } = &self.peers else {
+        let PeerSet::Partial { neighbours, .. } = &self.peers else {
             return Some(to);
         };
         if self.pushes.remove(&to) {
@@ -382,7 +382,7 @@ impl Table {
             }
             return Some(to);
         }
-        if !rand::rng().random_bool(share_of_gossip(self.directory.len())) {
+        if !rand::rng().random_bool(gossip_sample_rate(self.directory.len())) {
             return None;
         }
         if is_linked {
@@ -395,14 +395,14 @@ impl Table {
     }
 }
 
-impl Carrier for Links {
-    fn carry(&self, to: SocketAddr, frame: Bytes, is_opening: bool) {
+impl FrameSender for Links {
+    fn send_frame(&self, to: SocketAddr, frame: Bytes, is_opening: bool) {
         let mut table = self.table.lock();
         let Some(to) = table.destination(to, is_opening) else {
             return;
         };
         if !table.is_connected(to)
-            && let Some(sender) = table.ways_back.get(&to)
+            && let Some(sender) = table.reverse_streams.get(&to)
         {
             let _ = sender.try_send(Ok(gossip_frame(frame)));
             return;
@@ -410,7 +410,7 @@ impl Carrier for Links {
         if let Some(link) = table.links.get_mut(&to) {
             if !is_opening {
                 // The peer started this exchange and needs the link for the replies.
-                link.wanted_at = Instant::now();
+                link.last_needed_at = Instant::now();
             }
             // Gossip tolerates loss, so the frame is dropped if the queue is full or closed.
             let _ = link.queue.try_send(frame);
@@ -419,8 +419,8 @@ impl Carrier for Links {
 }
 
 /// Sends gossip to a peer over its own incoming connection.
-pub(crate) type Back = mpsc::Sender<Result<proto::Frame, Status>>;
-pub(crate) type BackStream = ReceiverStream<Result<proto::Frame, Status>>;
+pub(crate) type ReverseSender = mpsc::Sender<Result<proto::Frame, Status>>;
+pub(crate) type ReverseStream = ReceiverStream<Result<proto::Frame, Status>>;
 
 fn gossip_frame(frame: Bytes) -> proto::Frame {
     proto::Frame {

@@ -2,7 +2,7 @@
 
 use std::sync::atomic::{AtomicU64, Ordering};
 
-use hafleet_model::{Document, Revision, Stamp};
+use hafleet_model::{Document, Revision, RevisionId};
 use tempfile::TempDir;
 
 use super::*;
@@ -11,7 +11,7 @@ use crate::facts::blank_report;
 use crate::roster::GossipNode;
 use crate::store::Store;
 
-const FAR: Term = Term(1 << 50);
+const IMPLAUSIBLE_TERM: Term = Term(1 << 50);
 
 fn id(name: &str) -> NodeId {
     NodeId::new(name).unwrap()
@@ -23,53 +23,53 @@ fn address(last: u8) -> SocketAddr {
 
 /// Starts the node `me` on the store in `directory`.
 fn start(directory: &TempDir) -> (Membership, Arc<Documents>) {
-    start_by(directory, Clock::of_machine())
+    start_with_clock(directory, Clock::system())
 }
 
-fn start_by(directory: &TempDir, clock: Clock) -> (Membership, Arc<Documents>) {
+fn start_with_clock(directory: &TempDir, clock: Clock) -> (Membership, Arc<Documents>) {
     let store = Store::open(directory.path().join("state.redb")).unwrap();
     let documents = Documents::load(Arc::clone(&store) as _, clock.clone(), 10, Arc::default());
     let documents = Arc::new(documents.unwrap());
     let config = MembershipConfig {
-        me: id("me"),
+        local_id: id("me"),
         timing: Timing::default(),
         retention: MEMBER_RETENTION,
-        removed: |_: &Document| None,
+        parse_removed: |_: &Document| None,
     };
-    let local_report = OwnReport::new(blank_report(id("me"), 1, address(1)), Arc::default());
+    let local_report = LocalReport::new(blank_report(id("me"), 1, address(1)), Arc::default());
     let membership = Membership::new(config, store, Arc::clone(&documents), local_report, clock);
     (membership.unwrap(), documents)
 }
 
 /// Returns inputs in which two of three seeds are down and `peers` are alive.
-fn around(peers: &[Facts]) -> Surroundings {
+fn inputs_with(peers: &[Facts]) -> MembershipInputs {
     let mut gossip_state = GossipState::default();
     for facts in peers {
         gossip_state.add(GossipNode {
             facts: Arc::new(facts.clone()),
             is_alive: true,
-            is_beating: true,
-            is_fading: false,
+            has_recent_heartbeat: true,
+            is_expiring: false,
         });
     }
     let seeds = [2, 101, 102].map(|last| (last.to_string(), vec![address(last)]));
-    Surroundings {
-        heard: gossip_state,
-        own_addresses: HashSet::from([address(1)]),
+    MembershipInputs {
+        gossip: gossip_state,
+        local_addresses: HashSet::from([address(1)]),
         seeds: ResolvedSeeds::new(seeds),
-        ..Surroundings::default()
+        ..MembershipInputs::default()
     }
 }
 
-fn says(name: &str, last: u8, claim: Option<Term>) -> Facts {
+fn peer_facts(name: &str, last: u8, claim: Option<Term>) -> Facts {
     let mut report = blank_report(id(name), 1, address(last));
     report.claim = claim;
     Facts {
         report: Arc::new(report),
         has_left: false,
-        lost: BTreeMap::new(),
+        conflict_digests: BTreeMap::new(),
         gone: BTreeMap::new(),
-        counted: BTreeSet::new(),
+        admitted: BTreeSet::new(),
         successor: None,
     }
 }
@@ -78,22 +78,22 @@ fn says(name: &str, last: u8, claim: Option<Term>) -> Facts {
 fn new_node_is_ineligible_until_admitted() {
     let directory = tempfile::tempdir().unwrap();
     let (mut membership, _) = start(&directory);
-    let mut leader = says("a", 2, Some(Term(3)));
-    let update = membership.look(&around(std::slice::from_ref(&leader)));
+    let mut leader = peer_facts("a", 2, Some(Term(3)));
+    let update = membership.refresh(&inputs_with(std::slice::from_ref(&leader)));
     assert!(update.facts.report.is_new);
-    assert_eq!(update.facts.report.unfit.as_deref(), Some(NEW));
-    assert!(!update.view.has_majority(), "two seeds are missing");
-    leader.counted.insert(id("me"));
-    let update = membership.look(&around(std::slice::from_ref(&leader)));
+    assert_eq!(update.facts.report.unfit.as_deref(), Some(UNFIT_NOT_ADMITTED));
+    assert!(!update.view.has_quorum(), "two seeds are missing");
+    leader.admitted.insert(id("me"));
+    let update = membership.refresh(&inputs_with(std::slice::from_ref(&leader)));
     assert!(!update.facts.report.is_new);
     assert_eq!(update.facts.report.unfit, None);
-    assert!(update.view.has_majority() && update.view.unmet_seeds.is_empty());
+    assert!(update.view.has_quorum() && update.view.unreached_seeds.is_empty());
     // If all nodes are new, one of them must lead.
     let other_directory = tempfile::tempdir().unwrap();
     let (mut first, _) = start(&other_directory);
-    let mut also_new = says("a", 2, None);
+    let mut also_new = peer_facts("a", 2, None);
     Arc::make_mut(&mut also_new.report).is_new = true;
-    let update = first.look(&around(&[also_new]));
+    let update = first.refresh(&inputs_with(&[also_new]));
     assert_eq!(update.facts.report.unfit, None);
 }
 
@@ -101,26 +101,26 @@ fn new_node_is_ineligible_until_admitted() {
 fn implausible_term_is_accepted_only_from_a_majority() {
     let directory = tempfile::tempdir().unwrap();
     let (mut membership, documents) = start(&directory);
-    let honest = |name, last| says(name, last, Some(Term(5)));
-    let mut liar = says("c", 4, Some(FAR));
-    let revision_id = Stamp {
-        revision: Revision::new(FAR, 1),
+    let honest = |name, last| peer_facts(name, last, Some(Term(5)));
+    let mut liar = peer_facts("c", 4, Some(IMPLAUSIBLE_TERM));
+    let revision_id = RevisionId {
+        revision: Revision::new(IMPLAUSIBLE_TERM, 1),
         digest: hafleet_model::Digest::of(b"x"),
     };
     Arc::make_mut(&mut liar.report).held = [(DocumentKind::Spec, revision_id)].into();
-    let inputs = around(&[honest("a", 2), honest("b", 3), liar]);
-    let update = membership.look(&inputs);
+    let inputs = inputs_with(&[honest("a", 2), honest("b", 3), liar]);
+    let update = membership.refresh(&inputs);
     assert_eq!(documents.highest_term().unwrap(), Term(5));
     let liar = update.view.member(&id("c")).unwrap();
     assert_eq!((liar.report.claim, liar.report.held.len()), (None, 0));
 
-    let claims = [("a", 2), ("b", 3)].map(|(name, last)| says(name, last, Some(FAR)));
+    let claims = [("a", 2), ("b", 3)].map(|(name, last)| peer_facts(name, last, Some(IMPLAUSIBLE_TERM)));
     let other_directory = tempfile::tempdir().unwrap();
     let (mut joining, documents) = start(&other_directory);
-    joining.look(&around(&claims));
+    joining.refresh(&inputs_with(&claims));
     assert_eq!(
         documents.highest_term().unwrap(),
-        FAR,
+        IMPLAUSIBLE_TERM,
         "a majority reports this term"
     );
 }
@@ -129,37 +129,37 @@ fn implausible_term_is_accepted_only_from_a_majority() {
 fn node_with_an_implausible_term_reports_itself_ineligible() {
     let directory = tempfile::tempdir().unwrap();
     let (mut membership, documents) = start(&directory);
-    documents.raise_term(FAR).unwrap();
-    let peers = [("a", 2), ("b", 3)].map(|(name, last)| says(name, last, Some(Term(5))));
-    let update = membership.look(&around(&peers));
-    assert_eq!(update.facts.report.unfit.as_deref(), Some(APART));
+    documents.raise_term(IMPLAUSIBLE_TERM).unwrap();
+    let peers = [("a", 2), ("b", 3)].map(|(name, last)| peer_facts(name, last, Some(Term(5))));
+    let update = membership.refresh(&inputs_with(&peers));
+    assert_eq!(update.facts.report.unfit.as_deref(), Some(UNFIT_IMPLAUSIBLE_TERM));
     assert_eq!(update.view.leadership.leader, Some(id("a")));
 }
 
 /// Returns a node that has followed `a`, and whose link to `a` is now in the state `link`. The returned counter sets
 /// the clock, in milliseconds.
-fn cut_off(
+fn with_failed_leader_link(
     directory: &TempDir,
     link: impl Fn(Instant) -> LinkState,
     has_recent_heartbeat: bool,
-) -> (Membership, Arc<Documents>, Surroundings, Arc<AtomicU64>) {
+) -> (Membership, Arc<Documents>, MembershipInputs, Arc<AtomicU64>) {
     let (start_time, elapsed_ms) = (Instant::now(), Arc::new(AtomicU64::new(0)));
     let clock_ms = Arc::clone(&elapsed_ms);
     let now = move || start_time + Duration::from_millis(clock_ms.load(Ordering::Relaxed));
-    let (mut membership, documents) = start_by(directory, Clock::new(now, || 0));
-    let mut leader = says("a", 2, Some(Term(3)));
-    leader.counted.insert(id("me"));
-    let mut inputs = around(std::slice::from_ref(&leader));
-    membership.look(&inputs);
+    let (mut membership, documents) = start_with_clock(directory, Clock::new(now, || 0));
+    let mut leader = peer_facts("a", 2, Some(Term(3)));
+    leader.admitted.insert(id("me"));
+    let mut inputs = inputs_with(std::slice::from_ref(&leader));
+    membership.refresh(&inputs);
     elapsed_ms.store(900, Ordering::Relaxed);
-    let role = membership.look(&inputs).view.leadership.role;
+    let role = membership.refresh(&inputs).view.leadership.role;
     assert_eq!(role, Role::Follower(id("a"), Term(3)));
-    inputs.heard = GossipState::default();
-    inputs.heard.add(GossipNode {
+    inputs.gossip = GossipState::default();
+    inputs.gossip.add(GossipNode {
         facts: Arc::new(leader),
         is_alive: true,
-        is_beating: has_recent_heartbeat,
-        is_fading: false,
+        has_recent_heartbeat,
+        is_expiring: false,
     });
     let link = LinkStatus::new(link(start_time + Duration::from_millis(900)), None);
     inputs.links.insert(address(2), link);
@@ -170,21 +170,21 @@ fn cut_off(
 fn leader_is_kept_if_only_this_node_is_refused() {
     let directory = tempfile::tempdir().unwrap();
     let refused = |since| LinkState::Refused { since };
-    let (mut membership, _, inputs, elapsed_ms) = cut_off(&directory, refused, true);
-    let reachable = || Outcome::Heard(id("a"));
-    assert!(membership.look(&inputs).is_to_ask);
-    assert!(!membership.succession_ended(reachable()).is_zero());
+    let (mut membership, _, inputs, elapsed_ms) = with_failed_leader_link(&directory, refused, true);
+    let reachable = || SuccessionOutcome::LeaderReachable(id("a"));
+    assert!(membership.refresh(&inputs).should_start_succession);
+    assert!(!membership.on_succession_finished(reachable()).is_zero());
     // The peer may not have noticed the leader's exit yet.
-    assert_eq!(membership.leader_heard().unwrap(), None);
+    assert_eq!(membership.reachable_leader().unwrap(), None);
     elapsed_ms.store(1_300, Ordering::Relaxed);
-    assert!(membership.look(&inputs).is_to_ask);
-    membership.succession_ended(reachable());
-    let update = membership.look(&inputs);
+    assert!(membership.refresh(&inputs).should_start_succession);
+    membership.on_succession_finished(reachable());
+    let update = membership.refresh(&inputs);
     assert_eq!(
         update.view.leadership.role,
         Role::Follower(id("a"), Term(3))
     );
-    assert!(!update.is_to_ask);
+    assert!(!update.should_start_succession);
 }
 
 #[test]
@@ -193,21 +193,21 @@ fn elected_node_claims_the_term_and_marks_the_old_leader_dead() {
     let broken = |since| LinkState::Unreachable {
         since,
         reason: "no answer".to_owned(),
-        refused_by: None,
+        rejected_by: None,
     };
-    let (mut membership, documents, inputs, _) = cut_off(&directory, broken, false);
-    let update = membership.look(&inputs);
-    assert!(update.is_to_ask);
+    let (mut membership, documents, inputs, _) = with_failed_leader_link(&directory, broken, false);
+    let update = membership.refresh(&inputs);
+    assert!(update.should_start_succession);
     assert!(update.view.member(&id("a")).unwrap().liveness.is_live());
     documents.raise_term(Term(4)).unwrap();
     assert!(
         membership
-            .succession_ended(Outcome::Elected(Term(4)))
+            .on_succession_finished(SuccessionOutcome::Elected(Term(4)))
             .is_zero()
     );
-    let update = membership.look(&inputs);
+    let update = membership.refresh(&inputs);
     assert_eq!(update.view.leadership.role, Role::Leader(Term(4)));
     assert_eq!(update.facts.report.claim, Some(Term(4)));
     assert!(!update.view.member(&id("a")).unwrap().liveness.is_live());
-    assert_eq!(membership.leader_heard().unwrap(), Some(id("me")));
+    assert_eq!(membership.reachable_leader().unwrap(), Some(id("me")));
 }

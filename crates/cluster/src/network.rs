@@ -5,7 +5,7 @@ use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
 
 use hafleet_identity::{
-    ConnectError, Connection, Credentials, Expected, Identity, connect, connect_lazy,
+    ConnectError, Connection, Credentials, ExpectedPeer, Identity, connect, connect_lazy,
 };
 use hafleet_model::NodeId;
 use tonic::transport::Channel;
@@ -20,7 +20,7 @@ pub trait Network: fmt::Debug + Send + Sync + 'static {
     fn identity(&self) -> Identity;
 
     /// Returns the addresses that this node's certificate permits. An empty list permits any address.
-    fn granted(&self) -> Vec<IpAddr>;
+    fn permitted_addresses(&self) -> Vec<IpAddr>;
 
     /// Connects to any node at `address`, and waits for the result.
     ///
@@ -38,32 +38,32 @@ pub trait Network: fmt::Debug + Send + Sync + 'static {
 
 /// The production network: TCP with mutual TLS.
 #[derive(Debug)]
-pub(crate) struct SecureNetwork {
+pub(crate) struct TlsNetwork {
     credentials: Arc<Credentials>,
 }
 
-impl SecureNetwork {
+impl TlsNetwork {
     pub(crate) fn new(credentials: Arc<Credentials>) -> Arc<Self> {
         Arc::new(Self { credentials })
     }
 }
 
 #[tonic::async_trait]
-impl Network for SecureNetwork {
+impl Network for TlsNetwork {
     fn identity(&self) -> Identity {
         self.credentials.identity().clone()
     }
 
-    fn granted(&self) -> Vec<IpAddr> {
-        self.credentials.facts().addresses.clone()
+    fn permitted_addresses(&self) -> Vec<IpAddr> {
+        self.credentials.certificate_details().addresses.clone()
     }
 
     async fn connect(&self, address: SocketAddr) -> Result<Connection, ConnectError> {
-        connect(&self.credentials, &address.to_string(), Expected::AnyNode).await
+        connect(&self.credentials, &address.to_string(), ExpectedPeer::AnyNode).await
     }
 
     fn connect_lazy(&self, address: SocketAddr, node: &NodeId) -> Result<Channel, ConnectError> {
-        let expected = Expected::Node(node.clone());
+        let expected = ExpectedPeer::Node(node.clone());
         connect_lazy(&self.credentials, &address.to_string(), expected)
     }
 }

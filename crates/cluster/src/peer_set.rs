@@ -16,21 +16,21 @@ use std::net::{IpAddr, SocketAddr};
 
 use hafleet_model::NodeId;
 
-pub(crate) const FULL_MESH: usize = 32;
+pub(crate) const MAX_FULL_MESH_NODES: usize = 32;
 /// The upper bound on a node's average number of neighbours in a large fleet. The lower bound is half of this.
 const DEGREE: u64 = 16;
 /// The fleet size above which each node opens proportionally fewer gossip exchanges.
-const FULL_GOSSIP: usize = 200;
+const MAX_FULL_GOSSIP_NODES: usize = 200;
 /// The number of hubs chosen by election order. The leader is a hub too, whether or not it is among them.
-const HUBS: usize = 3;
+const HUB_COUNT: usize = 3;
 
 /// A member, as far as it affects the topology.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(crate) struct Known {
+pub(crate) struct TopologyNode {
     pub(crate) id: NodeId,
     pub(crate) address: SocketAddr,
     /// Whether the node is live and eligible to lead.
-    pub(crate) is_able: bool,
+    pub(crate) can_lead: bool,
 }
 
 /// The peers to which a node connects.
@@ -39,7 +39,7 @@ pub(crate) enum PeerSet {
     /// Every member: the fleet is a full mesh, or this node is a hub.
     #[default]
     All,
-    Some {
+    Partial {
         /// The peers with which this node gossips.
         neighbours: HashSet<SocketAddr>,
         /// The peers that connect to every node.
@@ -49,20 +49,20 @@ pub(crate) enum PeerSet {
 
 impl PeerSet {
     /// Selects the peers of `local`. `peers` holds all other known members, whether live or not.
-    pub(crate) fn of(local: &Known, peers: &[Known], leader: Option<&NodeId>) -> Self {
-        if peers.len() < FULL_MESH {
+    pub(crate) fn select(local: &TopologyNode, peers: &[TopologyNode], leader: Option<&NodeId>) -> Self {
+        if peers.len() < MAX_FULL_MESH_NODES {
             return Self::All;
         }
-        let eligible = peers.iter().chain([local]).filter(|node| node.is_able);
+        let eligible = peers.iter().chain([local]).filter(|node| node.can_lead);
         let order: BTreeSet<&NodeId> = eligible.map(|node| &node.id).collect();
-        let first = order.into_iter().take(HUBS);
+        let first = order.into_iter().take(HUB_COUNT);
         let hubs: HashSet<&NodeId> = first.chain(leader).collect();
         if hubs.contains(&local.id) {
             return Self::All;
         }
-        let threshold = odds(peers.len() + 1);
-        let is_neighbour = |address: &SocketAddr| lot(local.address, *address) < threshold;
-        Self::Some {
+        let threshold = neighbour_threshold(peers.len() + 1);
+        let is_neighbour = |address: &SocketAddr| pair_hash(local.address, *address) < threshold;
+        Self::Partial {
             neighbours: peers
                 .iter()
                 .map(|node| node.address)
@@ -76,10 +76,10 @@ impl PeerSet {
         }
     }
 
-    pub(crate) fn has(&self, address: SocketAddr) -> bool {
+    pub(crate) fn contains(&self, address: SocketAddr) -> bool {
         match self {
             Self::All => true,
-            Self::Some { neighbours, hubs } => {
+            Self::Partial { neighbours, hubs } => {
                 neighbours.contains(&address) || hubs.contains(&address)
             }
         }
@@ -94,39 +94,39 @@ impl PeerSet {
 ///
 /// Total gossip traffic would grow quadratically. Sampling keeps each node's traffic constant above
 /// [`MAX_FULL_GOSSIP_NODES`].
-pub(crate) fn share_of_gossip(nodes: usize) -> f64 {
-    let nodes = u32::try_from(nodes.max(FULL_GOSSIP)).unwrap_or(u32::MAX);
-    let full = u32::try_from(FULL_GOSSIP).unwrap_or(u32::MAX);
+pub(crate) fn gossip_sample_rate(nodes: usize) -> f64 {
+    let nodes = u32::try_from(nodes.max(MAX_FULL_GOSSIP_NODES)).unwrap_or(u32::MAX);
+    let full = u32::try_from(MAX_FULL_GOSSIP_NODES).unwrap_or(u32::MAX);
     f64::from(full) / f64::from(nodes)
 }
 
 /// Returns the hash below which a pair is connected. It changes only at powers of two, so nodes with slightly different
 /// member counts nearly always agree.
-fn odds(nodes: usize) -> u64 {
+fn neighbour_threshold(nodes: usize) -> u64 {
     let nodes = u64::try_from(nodes).unwrap_or(u64::MAX);
     let step = nodes.checked_next_power_of_two().unwrap_or(u64::MAX);
     (u64::MAX / step).saturating_mul(DEGREE)
 }
 
 /// Hashes a pair of addresses. The result must be the same at both ends and in every release.
-fn lot(a: SocketAddr, b: SocketAddr) -> u64 {
+fn pair_hash(a: SocketAddr, b: SocketAddr) -> u64 {
     let (low, high) = (a.min(b), a.max(b));
-    stir(stir(number(low)) ^ number(high))
+    mix(mix(address_hash(low)) ^ address_hash(high))
 }
 
-fn number(address: SocketAddr) -> u64 {
+fn address_hash(address: SocketAddr) -> u64 {
     let ip = match address.ip() {
         IpAddr::V4(ip) => u64::from(ip.to_bits()),
         IpAddr::V6(ip) => {
             let [a, b, c, d, e, f, g, h] = ip.segments().map(u64::from);
-            stir(a << 48 | b << 32 | c << 16 | d) ^ (e << 48 | f << 32 | g << 16 | h)
+            mix(a << 48 | b << 32 | c << 16 | d) ^ (e << 48 | f << 32 | g << 16 | h)
         }
     };
-    stir(ip) ^ u64::from(address.port())
+    mix(ip) ^ u64::from(address.port())
 }
 
 /// Mixes the bits of `number` with the SplitMix64 finalizer (Steele, Lea and Flood, 2014, section 3).
-fn stir(number: u64) -> u64 {
+fn mix(number: u64) -> u64 {
     let number = number.wrapping_add(0x9e37_79b9_7f4a_7c15);
     let number = (number ^ (number >> 30)).wrapping_mul(0xbf58_476d_1ce4_e5b9);
     let number = (number ^ (number >> 27)).wrapping_mul(0x94d0_49bb_1331_11eb);
@@ -137,45 +137,45 @@ fn stir(number: u64) -> u64 {
 mod tests {
     use super::*;
 
-    fn fleet(size: usize) -> Vec<Known> {
+    fn fleet(size: usize) -> Vec<TopologyNode> {
         (0..size)
-            .map(|number| Known {
+            .map(|number| TopologyNode {
                 id: NodeId::new(format!("lb{number:04}")).unwrap(),
                 address: format!("10.0.{}.{}:7440", number / 250, number % 250)
                     .parse()
                     .unwrap(),
-                is_able: true,
+                can_lead: true,
             })
             .collect()
     }
 
-    fn peers(fleet: &[Known], index: usize, leader: usize) -> PeerSet {
+    fn peers_of(fleet: &[TopologyNode], index: usize, leader: usize) -> PeerSet {
         let other_nodes: Vec<_> = fleet
             .iter()
             .filter(|node| node.id != fleet[index].id)
             .cloned()
             .collect();
-        PeerSet::of(&fleet[index], &other_nodes, Some(&fleet[leader].id))
+        PeerSet::select(&fleet[index], &other_nodes, Some(&fleet[leader].id))
     }
 
     #[test]
     fn small_fleet_is_a_full_mesh() {
-        let small = fleet(FULL_MESH);
-        assert!((0..FULL_MESH).all(|of| peers(&small, of, 0).is_all()));
-        let large = fleet(FULL_MESH + 1);
-        assert!(!peers(&large, 20, 0).is_all());
+        let small = fleet(MAX_FULL_MESH_NODES);
+        assert!((0..MAX_FULL_MESH_NODES).all(|of| peers_of(&small, of, 0).is_all()));
+        let large = fleet(MAX_FULL_MESH_NODES + 1);
+        assert!(!peers_of(&large, 20, 0).is_all());
     }
 
     #[test]
     fn links_are_symmetric_and_neighbours_reach_all_nodes() {
         for size in [33, 50, 200] {
             let fleet = fleet(size);
-            let peer_sets: Vec<_> = (0..size).map(|index| peers(&fleet, index, 20)).collect();
+            let peer_sets: Vec<_> = (0..size).map(|index| peers_of(&fleet, index, 20)).collect();
             let mut links = 0;
             for (from, peers) in peer_sets.iter().enumerate() {
                 for (to, node) in fleet.iter().enumerate() {
-                    let is_linked = peers.has(node.address);
-                    assert_eq!(is_linked, peer_sets[to].has(fleet[from].address));
+                    let is_linked = peers.contains(node.address);
+                    assert_eq!(is_linked, peer_sets[to].contains(fleet[from].address));
                     links += usize::from(is_linked && from != to);
                 }
             }
@@ -185,7 +185,7 @@ mod tests {
             for _ in 0..6 {
                 let next_hop = reached.iter().flat_map(|from: &usize| match &peer_sets[*from] {
                     PeerSet::All => Vec::new(),
-                    PeerSet::Some { neighbours, .. } => (0..size)
+                    PeerSet::Partial { neighbours, .. } => (0..size)
                         .filter(|to| neighbours.contains(&fleet[*to].address))
                         .collect(),
                 });
@@ -199,12 +199,12 @@ mod tests {
     #[test]
     fn hubs_connect_to_all_nodes() {
         let mut fleet = fleet(200);
-        fleet[1].is_able = false;
+        fleet[1].can_lead = false;
         for hub in [0, 2, 3, 77] {
-            assert!(peers(&fleet, hub, 77).is_all(), "{hub}");
-            assert!(peers(&fleet, 150, 77).has(fleet[hub].address), "{hub}");
+            assert!(peers_of(&fleet, hub, 77).is_all(), "{hub}");
+            assert!(peers_of(&fleet, 150, 77).contains(fleet[hub].address), "{hub}");
         }
-        assert!(!peers(&fleet, 1, 77).is_all());
+        assert!(!peers_of(&fleet, 1, 77).is_all());
     }
 
     #[test]
@@ -212,10 +212,10 @@ mod tests {
         let (before, after) = (fleet(200), fleet(201));
         let addresses: Vec<_> = before.iter().map(|node| node.address).collect();
         let changed = (4..200).filter(|index| {
-            let (before, after) = (peers(&before, *index, 0), peers(&after, *index, 0));
+            let (before, after) = (peers_of(&before, *index, 0), peers_of(&after, *index, 0));
             addresses
                 .iter()
-                .any(|address| before.has(*address) != after.has(*address))
+                .any(|address| before.contains(*address) != after.contains(*address))
         });
         assert_eq!(changed.count(), 0);
     }

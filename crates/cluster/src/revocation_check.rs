@@ -14,19 +14,19 @@ use crate::view::{LinkState, Member, View};
 
 /// How long to wait for the remaining peers after the first response. The wait is bounded because a fleet may form
 /// without one of its seeds, and a node may join a partly failed fleet.
-const PATIENCE: Duration = Duration::from_secs(2);
+const RESPONSE_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// A gate that controls whether this node accepts documents from peers.
 #[derive(Debug)]
 pub struct StartupRevocationCheck {
-    is_over: watch::Sender<bool>,
+    is_finished: watch::Sender<bool>,
 }
 
 impl Default for StartupRevocationCheck {
     /// Returns an open gate.
     fn default() -> Self {
         Self {
-            is_over: watch::Sender::new(true),
+            is_finished: watch::Sender::new(true),
         }
     }
 }
@@ -34,22 +34,22 @@ impl Default for StartupRevocationCheck {
 impl StartupRevocationCheck {
     /// Closes the gate until [`StartupRevocationCheck::finish`] is called.
     pub fn begin(&self) {
-        self.is_over.send_replace(false);
+        self.is_finished.send_replace(false);
     }
 
     /// Opens the gate, once this node has the revocation lists.
     pub fn finish(&self) {
-        self.is_over.send_replace(true);
+        self.is_finished.send_replace(true);
     }
 
-    pub fn is_over(&self) -> bool {
-        *self.is_over.borrow()
+    pub fn is_finished(&self) -> bool {
+        *self.is_finished.borrow()
     }
 
     /// Waits until the gate is open.
-    pub async fn over(&self) {
+    pub async fn finished(&self) {
         // `self` owns the sender, so the channel cannot close during the wait.
-        let _ = self.is_over.subscribe().wait_for(|is_finished| *is_finished).await;
+        let _ = self.is_finished.subscribe().wait_for(|is_finished| *is_finished).await;
     }
 }
 
@@ -57,56 +57,56 @@ impl StartupRevocationCheck {
 ///
 /// One response is not enough while others are pending, because it may come from the revoked node.
 #[derive(Debug, Clone)]
-pub struct Inquiry {
+pub struct RevocationQuery {
     /// The peers that have responded. A peer whose request failed is queried again.
-    answered: BTreeSet<NodeId>,
+    responded: BTreeSet<NodeId>,
     /// The time at which [`RESPONSE_TIMEOUT`] started to run.
-    since: Option<Instant>,
+    timer_started_at: Option<Instant>,
 }
 
-impl Inquiry {
+impl RevocationQuery {
     /// Starts the query at `now`.
     ///
     /// With `may_time_out`, the check finishes after the timeout even if no peer responds. This suits a node that
     /// already has the fleet's documents, or received a list with its certificate.
     pub fn new(may_time_out: bool, now: Instant) -> Self {
         Self {
-            answered: BTreeSet::new(),
-            since: may_time_out.then_some(now),
+            responded: BTreeSet::new(),
+            timer_started_at: may_time_out.then_some(now),
         }
     }
 
     /// Returns the connected peers that have not responded yet.
-    pub fn to_ask(&self, view: &View) -> Vec<NodeId> {
+    pub fn pending_peers(&self, view: &View) -> Vec<NodeId> {
         let peers = view.live_peers();
         let connected = peers.filter(|peer| peer.link == Some(LinkState::Connected));
         let ids = connected.map(|peer| &peer.report.id);
-        ids.filter(|id| !self.answered.contains(*id))
+        ids.filter(|id| !self.responded.contains(*id))
             .cloned()
             .collect()
     }
 
     /// Records that the lists from `node` have been received and applied.
-    pub fn answered(&mut self, node: NodeId, now: Instant) {
-        self.answered.insert(node);
-        self.since.get_or_insert(now);
+    pub fn record_response(&mut self, node: NodeId, now: Instant) {
+        self.responded.insert(node);
+        self.timer_started_at.get_or_insert(now);
     }
 
     /// Returns the maximum remaining wait, or `None` if the check cannot finish until some peer responds.
-    pub fn left(&self, view: &View, now: Instant) -> Option<Duration> {
+    pub fn remaining(&self, view: &View, now: Instant) -> Option<Duration> {
         // A peer that is not connected yet may connect soon, even if it is only known from the store.
         let is_awaited = |peer: &Member| {
             let is_unreachable = matches!(
                 peer.link,
                 Some(LinkState::Refused { .. } | LinkState::Unreachable { .. })
             );
-            !is_unreachable && !self.answered.contains(&peer.report.id)
+            !is_unreachable && !self.responded.contains(&peer.report.id)
         };
-        let is_complete = view.unmet_seeds.is_empty() && !view.others().any(is_awaited);
-        if is_complete && !self.answered.is_empty() {
+        let is_complete = view.unreached_seeds.is_empty() && !view.others().any(is_awaited);
+        if is_complete && !self.responded.is_empty() {
             return Some(Duration::ZERO);
         }
-        Some((self.since? + PATIENCE).saturating_duration_since(now))
+        Some((self.timer_started_at? + RESPONSE_TIMEOUT).saturating_duration_since(now))
     }
 }
 

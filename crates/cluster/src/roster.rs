@@ -6,10 +6,10 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use hafleet_model::report::NodeReport;
-use hafleet_model::{DocumentKind, NodeId, Stamp, Term};
+use hafleet_model::{DocumentKind, NodeId, RevisionId, Term};
 
 use crate::clock::Clock;
-use crate::config::ReadRemoved;
+use crate::config::RemovedNodesParser;
 use crate::documents::Documents;
 use crate::facts::Facts;
 use crate::links::LinkStatus;
@@ -18,7 +18,7 @@ use crate::store::{KnownMember, StoreError};
 use crate::view::{LinkState, PeerObservation};
 
 /// How often a live member's last-seen time is persisted.
-const REFRESH: Duration = Duration::from_secs(600);
+const LAST_SEEN_PERSIST_INTERVAL: Duration = Duration::from_secs(600);
 
 /// A snapshot of the peers in gossip.
 #[derive(Debug, Default)]
@@ -34,9 +34,9 @@ pub struct GossipNode {
     /// Whether the failure detector considers the node alive.
     pub is_alive: bool,
     /// Whether a heartbeat arrived within about the last two gossip intervals.
-    pub is_beating: bool,
+    pub has_recent_heartbeat: bool,
     /// Whether gossip has scheduled the node for deletion and no longer propagates its state.
-    pub is_fading: bool,
+    pub is_expiring: bool,
 }
 
 impl GossipState {
@@ -60,16 +60,16 @@ impl GossipState {
     }
 
     /// Returns whether a live leader advertises that it has admitted `local_id`.
-    pub(crate) fn has_counted(&self, local_id: &NodeId) -> bool {
+    pub(crate) fn has_admitted(&self, local_id: &NodeId) -> bool {
         let mut alive = self.nodes.values().filter(|node| node.is_alive);
-        alive.any(|node| node.facts.counted.contains(local_id))
+        alive.any(|node| node.facts.admitted.contains(local_id))
     }
 }
 
 impl GossipNode {
     /// Returns the key by which generations of one node are compared. The highest wins.
     fn rank(&self) -> (bool, u64) {
-        (!self.is_fading, self.facts.report.generation)
+        (!self.is_expiring, self.facts.report.generation)
     }
 }
 
@@ -80,7 +80,7 @@ pub(crate) struct Roster {
     clock: Clock,
     retention: Duration,
     /// How long a refused connection takes precedence over gossip's liveness.
-    refusal_weight: Duration,
+    refusal_precedence: Duration,
     known: BTreeMap<NodeId, KnownMember>,
     /// The Unix time at which each member was last live. More precise than the persisted time.
     live_at_ms: BTreeMap<NodeId, i64>,
@@ -110,7 +110,7 @@ impl Roster {
             storage,
             clock,
             retention,
-            refusal_weight: gossip_interval * 10,
+            refusal_precedence: gossip_interval * 10,
             known,
             live_at_ms: BTreeMap::new(),
             is_established,
@@ -145,7 +145,7 @@ impl Roster {
 
     /// Combines gossip, link state and stored members into one observation per peer. A `removed` node is included only
     /// while it is live.
-    pub(crate) fn sight(
+    pub(crate) fn observe(
         &self,
         gossip_state: &GossipState,
         links: &HashMap<SocketAddr, LinkStatus>,
@@ -157,17 +157,17 @@ impl Roster {
             .iter()
             .filter(|(id, _)| !gossip_state.nodes.contains_key(*id));
         let stored = stored.map(move |(id, member)| {
-            let link = link_to(id, links.get(&member.report.address), now);
+            let link = link_state_for(id, links.get(&member.report.address), now);
             let observation = PeerObservation {
                 report: Arc::new(member.report.clone()),
                 is_current: false,
                 is_alive_in_gossip: false,
-                is_beating: false,
+                has_recent_heartbeat: false,
                 has_left: false,
                 successor: None,
                 is_refusal_outweighed: false,
                 link,
-                lost: BTreeMap::new(),
+                conflict_digests: BTreeMap::new(),
                 last_seen_ms: self.last_seen_ms(id).unwrap_or(member.last_seen_ms),
             };
             (id.clone(), observation)
@@ -175,21 +175,21 @@ impl Roster {
         let current = gossip_state
             .nodes
             .iter()
-            .map(|(id, node)| (id.clone(), self.sight_current(id, node, links, now)));
+            .map(|(id, node)| (id.clone(), self.observe_gossip_node(id, node, links, now)));
         let is_included = |(id, observation): &(NodeId, PeerObservation)| {
             !removed.contains(id) || observation.liveness().is_live()
         };
         stored.chain(current).filter(is_included).collect()
     }
 
-    fn sight_current(
+    fn observe_gossip_node(
         &self,
         id: &NodeId,
         node: &GossipNode,
         links: &HashMap<SocketAddr, LinkStatus>,
         now: Instant,
     ) -> PeerObservation {
-        let link = link_to(id, links.get(&node.facts.report.address), now);
+        let link = link_state_for(id, links.get(&node.facts.report.address), now);
         let refused_for = match &link {
             Some(LinkState::Refused { since }) => now.saturating_duration_since(*since),
             _ => Duration::ZERO,
@@ -198,12 +198,12 @@ impl Roster {
             report: Arc::clone(&node.facts.report),
             is_current: true,
             is_alive_in_gossip: node.is_alive,
-            is_beating: node.is_beating,
+            has_recent_heartbeat: node.has_recent_heartbeat,
             has_left: node.facts.has_left,
             successor: node.facts.successor.clone(),
-            is_refusal_outweighed: refused_for > self.refusal_weight,
+            is_refusal_outweighed: refused_for > self.refusal_precedence,
             link,
-            lost: node.facts.lost.clone(),
+            conflict_digests: node.facts.conflict_digests.clone(),
             last_seen_ms: self
                 .known
                 .get(id)
@@ -224,7 +224,7 @@ impl Roster {
     ///
     /// Members never expire by time alone, because a node that forgot one would compute a smaller quorum than its
     /// peers. The address of a `removed` node is retained for a while, in case the node returns.
-    pub(crate) fn remember(
+    pub(crate) fn persist(
         &mut self,
         observations: &BTreeMap<NodeId, PeerObservation>,
         removed: &BTreeSet<NodeId>,
@@ -240,7 +240,7 @@ impl Roster {
             let is_persisted = self.known.get(id).is_some_and(|known| {
                 known.report.address == observation.report.address
                     && known.report.generation == observation.report.generation
-                    && !is_old(known.last_seen_ms, REFRESH)
+                    && !is_old(known.last_seen_ms, LAST_SEEN_PERSIST_INTERVAL)
             });
             if !is_persisted {
                 updated.push(KnownMember {
@@ -255,13 +255,13 @@ impl Roster {
         let expired: Vec<_> = expired
             .into_iter()
             .map(|(id, _)| id.clone())
-            .filter(|id| !is_among(&updated, id))
+            .filter(|id| !contains_member(&updated, id))
             .collect();
         if updated.is_empty() && expired.is_empty() {
             return Ok(());
         }
         let expired_ids: Vec<_> = expired.iter().map(ToString::to_string).collect();
-        self.storage.remember_members(&updated, &expired_ids)?;
+        self.storage.update_members(&updated, &expired_ids)?;
         self.known.extend(
             updated.into_iter()
                 .map(|member| (member.report.id.clone(), member)),
@@ -276,18 +276,18 @@ fn is_older(last_seen_ms: i64, limit: Duration, now_ms: i64) -> bool {
     now_ms.saturating_sub(last_seen_ms) > i64::try_from(limit.as_millis()).unwrap_or(i64::MAX)
 }
 
-fn is_among(members: &[KnownMember], id: &NodeId) -> bool {
+fn contains_member(members: &[KnownMember], id: &NodeId) -> bool {
     members.iter().any(|member| member.report.id == *id)
 }
 
 /// Returns the state of the link to node `id`. If a different node responds at its address, `id` is unreachable.
-fn link_to(id: &NodeId, status: Option<&LinkStatus>, now: Instant) -> Option<LinkState> {
+fn link_state_for(id: &NodeId, status: Option<&LinkStatus>, now: Instant) -> Option<LinkState> {
     let status = status?;
     match (&status.state, &status.peer) {
         (LinkState::Connected, Some(peer)) if peer != id => Some(LinkState::Unreachable {
             since: now,
             reason: format!("{peer} responds at its address"),
-            refused_by: None,
+            rejected_by: None,
         }),
         (state, _) => Some(state.clone()),
     }
@@ -312,37 +312,37 @@ pub(crate) fn highest_term(observations: &BTreeMap<NodeId, PeerObservation>) -> 
 /// Each revision is parsed once. An unreadable revision changes nothing, because wrongly treating a node as removed
 /// would shrink the quorum.
 #[derive(Debug)]
-pub(crate) struct Removed {
+pub(crate) struct RemovedNodes {
     documents: Arc<Documents>,
-    read: ReadRemoved,
-    seen: Option<Stamp>,
+    parse: RemovedNodesParser,
+    parsed_revision: Option<RevisionId>,
     nodes: BTreeSet<NodeId>,
 }
 
-impl Removed {
-    pub(crate) fn new(documents: Arc<Documents>, parse: ReadRemoved) -> Self {
+impl RemovedNodes {
+    pub(crate) fn new(documents: Arc<Documents>, parse: RemovedNodesParser) -> Self {
         Self {
             documents,
-            read: parse,
-            seen: None,
+            parse,
+            parsed_revision: None,
             nodes: BTreeSet::new(),
         }
     }
 
     /// Updates the set if the overrides have a new revision.
-    pub(crate) fn look(&mut self) {
+    pub(crate) fn refresh(&mut self) {
         let Some(document) = self.documents.newest(DocumentKind::Overrides) else {
             // The overrides disappear only when this node switches fleets.
-            if self.seen.take().is_some() {
+            if self.parsed_revision.take().is_some() {
                 self.nodes.clear();
             }
             return;
         };
-        if self.seen == Some(document.stamp()) {
+        if self.parsed_revision == Some(document.revision_id()) {
             return;
         }
-        self.seen = Some(document.stamp());
-        if let Some(nodes) = (self.read)(&document) {
+        self.parsed_revision = Some(document.revision_id());
+        if let Some(nodes) = (self.parse)(&document) {
             self.nodes = nodes;
         }
     }
@@ -364,31 +364,31 @@ mod tests {
     fn load(store: &Arc<Store>) -> Roster {
         Roster::load(
             Arc::clone(store) as _,
-            Clock::of_machine(),
+            Clock::system(),
             RETENTION,
             Duration::from_secs(1),
         )
         .unwrap()
     }
 
-    fn remember(store: &Store, last_seen_ago: Duration) {
+    fn store_member(store: &Store, last_seen_ago: Duration) {
         let id = NodeId::new("a").unwrap();
         let member = KnownMember {
             report: facts::blank_report(id, 1, "10.0.0.1:1".parse().unwrap()),
             last_seen_ms: now_ms() - i64::try_from(last_seen_ago.as_millis()).unwrap(),
         };
-        store.remember_members(&[member], &[]).unwrap();
+        store.update_members(&[member], &[]).unwrap();
     }
 
     #[test]
     fn members_expire_only_after_removal() {
         let directory = tempfile::tempdir().unwrap();
         let store = Store::open(directory.path().join("state.redb")).unwrap();
-        remember(&store, RETENTION * 2);
+        store_member(&store, RETENTION * 2);
         let mut roster = load(&store);
         let a = NodeId::new("a").unwrap();
         let is_observed = |roster: &Roster, removed: &BTreeSet<NodeId>| {
-            let observations = roster.sight(
+            let observations = roster.observe(
                 &GossipState::default(),
                 &HashMap::new(),
                 removed,
@@ -397,12 +397,12 @@ mod tests {
             observations.contains_key(&a)
         };
         let none_removed = BTreeSet::new();
-        roster.remember(&BTreeMap::new(), &none_removed).unwrap();
+        roster.persist(&BTreeMap::new(), &none_removed).unwrap();
         assert!(is_observed(&roster, &none_removed) && is_observed(&load(&store), &none_removed));
         let removed = BTreeSet::from([a.clone()]);
         assert!(!is_observed(&roster, &removed), "a removed node is hidden unless it is live");
         assert!(!roster.addresses().is_empty(), "the address is retained in case the node returns");
-        roster.remember(&BTreeMap::new(), &removed).unwrap();
+        roster.persist(&BTreeMap::new(), &removed).unwrap();
         assert!(roster.addresses().is_empty() && load(&store).addresses().is_empty());
     }
 
@@ -413,9 +413,9 @@ mod tests {
         assert!(!load(&store).is_established());
         load(&store).establish().unwrap();
         assert!(load(&store).is_established(), "a single node is a fleet");
-        remember(&store, RETENTION / 2);
+        store_member(&store, RETENTION / 2);
         assert!(load(&store).is_established());
-        remember(&store, RETENTION * 2);
+        store_member(&store, RETENTION * 2);
         assert!(!load(&store).is_established());
     }
 }

@@ -10,11 +10,11 @@ use tokio::sync::Notify;
 use tokio_util::sync::CancellationToken;
 
 /// The interval between lookups once all seeds have addresses.
-const SETTLED: Duration = Duration::from_secs(60);
+const REFRESH_INTERVAL: Duration = Duration::from_secs(60);
 /// The minimum interval between warnings about a seed that cannot be resolved.
-const COMPLAINED: Duration = Duration::from_secs(3_600);
+const WARNING_INTERVAL: Duration = Duration::from_secs(3_600);
 /// The interval between lookups while a seed has no address.
-const UNSETTLED: Duration = Duration::from_secs(2);
+const RETRY_INTERVAL: Duration = Duration::from_secs(2);
 
 /// The seed names and their most recent addresses.
 #[derive(Debug)]
@@ -46,13 +46,13 @@ impl ResolvedSeeds {
     }
 
     /// Returns whether every seed has an address that matches `predicate`.
-    pub(crate) fn each_has(&self, predicate: impl Fn(SocketAddr) -> bool) -> bool {
+    pub(crate) fn all_match(&self, predicate: impl Fn(SocketAddr) -> bool) -> bool {
         let mut seeds = self.seeds.values();
         seeds.all(|resolved| resolved.iter().any(|address| predicate(*address)))
     }
 
     /// Returns the seeds that have no address that matches `predicate`, including unresolved seeds.
-    pub(crate) fn none_of(&self, predicate: impl Fn(SocketAddr) -> bool) -> Vec<String> {
+    pub(crate) fn unmatched(&self, predicate: impl Fn(SocketAddr) -> bool) -> Vec<String> {
         let has_no_match = |resolved: &[SocketAddr]| !resolved.iter().any(|address| predicate(*address));
         let unmatched = self.seeds.iter().filter(|(_, resolved)| has_no_match(resolved));
         unmatched.map(|(name, _)| name.clone()).collect()
@@ -71,7 +71,7 @@ impl Seeds {
             addresses: Mutex::default(),
         });
         if !seeds.names.is_empty() {
-            tokio::spawn(Arc::clone(&seeds).resolve_for_ever(changed, stop));
+            tokio::spawn(Arc::clone(&seeds).resolve_loop(changed, stop));
         }
         seeds
     }
@@ -88,17 +88,17 @@ impl Seeds {
         }
     }
 
-    async fn resolve_for_ever(self: Arc<Self>, changed: Arc<Notify>, stop: CancellationToken) {
+    async fn resolve_loop(self: Arc<Self>, changed: Arc<Notify>, stop: CancellationToken) {
         let mut warned_at = HashMap::new();
         loop {
             for name in &self.names {
                 self.resolve(name, &mut warned_at).await;
             }
             changed.notify_one();
-            let interval = if self.resolved().each_has(|_| true) {
-                SETTLED
+            let interval = if self.resolved().all_match(|_| true) {
+                REFRESH_INTERVAL
             } else {
-                UNSETTLED
+                RETRY_INTERVAL
             };
             // The timeout serves as a sleep that cancellation interrupts.
             if tokio::time::timeout(interval, stop.cancelled()).await.is_ok() {
@@ -116,7 +116,7 @@ impl Seeds {
                 addresses.insert(name.to_owned(), resolved);
                 warned_at.remove(name);
             }
-            Err(_) if warned_at.get(name).is_some_and(|time| time.elapsed() < COMPLAINED) => {}
+            Err(_) if warned_at.get(name).is_some_and(|time| time.elapsed() < WARNING_INTERVAL) => {}
             Err(error) => {
                 tracing::warn!(seed = name, %error, "failed to resolve a seed; will keep retrying");
                 warned_at.insert(name.to_owned(), Instant::now());
@@ -143,7 +143,7 @@ mod tests {
             ])),
         };
         assert_eq!(
-            seeds.resolved().none_of(|address| address == known),
+            seeds.resolved().unmatched(|address| address == known),
             ["unmet", "unresolved"]
         );
     }

@@ -7,9 +7,9 @@
 use std::collections::BTreeMap;
 use std::fmt::Debug;
 
-use hafleet_model::{Digest, DocumentKind, NodeId, Origin, Stamp, Term};
+use hafleet_model::{Digest, DocumentKind, NodeId, FleetId, RevisionId, Term};
 
-use crate::store::{Change, Conflict, HistoryRecord, KnownMember, Store, StoreError};
+use crate::store::{StoreChange, Conflict, HistoryRecord, KnownMember, Store, StoreError};
 
 /// Runs `body` on the blocking thread pool. Returns `None` if the runtime is shutting down or `body` panics.
 ///
@@ -57,19 +57,19 @@ pub trait Storage: Debug + Send + Sync + 'static {
     fn promise(&self, term: Term, leader: &NodeId) -> Result<Term, StoreError>;
 
     /// Returns the fleet identity, if a quorum is known to have stored it.
-    fn origin(&self) -> Result<Option<Origin>, StoreError>;
+    fn origin(&self) -> Result<Option<FleetId>, StoreError>;
 
     /// Sets or clears the fleet identity.
-    fn set_origin(&self, origin: Option<Origin>) -> Result<(), StoreError>;
+    fn set_origin(&self, origin: Option<FleetId>) -> Result<(), StoreError>;
 
     /// Returns the history of `kind`, oldest first.
     fn history(&self, kind: DocumentKind) -> Result<Vec<HistoryRecord>, StoreError>;
 
     /// Returns the body of a revision in the history or the conflicts.
-    fn body(&self, kind: DocumentKind, revision_id: Stamp) -> Result<Option<String>, StoreError>;
+    fn body(&self, kind: DocumentKind, revision_id: RevisionId) -> Result<Option<String>, StoreError>;
 
     /// Returns the length in bytes of each stored body of `kind`, including conflicts.
-    fn body_lengths(&self, kind: DocumentKind) -> Result<BTreeMap<Stamp, usize>, StoreError>;
+    fn body_lengths(&self, kind: DocumentKind) -> Result<BTreeMap<RevisionId, usize>, StoreError>;
 
     /// Returns the content of an attached file. The default implementation stores no files.
     fn text(&self, _digest: Digest) -> Result<Option<String>, StoreError> {
@@ -90,14 +90,14 @@ pub trait Storage: Debug + Send + Sync + 'static {
     fn conflicts(&self, kind: DocumentKind) -> Result<Vec<Conflict>, StoreError>;
 
     /// Applies `change` to `kind` atomically.
-    fn change(&self, kind: DocumentKind, change: &Change) -> Result<(), StoreError>;
+    fn apply(&self, kind: DocumentKind, change: &StoreChange) -> Result<(), StoreError>;
 
     /// Erases the bodies of `kind` that match `should_erase`, except that of `newest`, and leaves no trace of them on
     /// disk. Returns their number. The default implementation has no disk and does nothing.
     fn erase_bodies(
         &self,
         _kind: DocumentKind,
-        _newest: Stamp,
+        _newest: RevisionId,
         _is_to_go: fn(&str) -> bool,
     ) -> Result<usize, StoreError> {
         Ok(0)
@@ -107,7 +107,7 @@ pub trait Storage: Debug + Send + Sync + 'static {
     fn members(&self) -> Result<Vec<KnownMember>, StoreError>;
 
     /// Stores the `updated` members and deletes the `expired` ones.
-    fn remember_members(&self, updated: &[KnownMember], expired: &[String]) -> Result<(), StoreError>;
+    fn update_members(&self, updated: &[KnownMember], expired: &[String]) -> Result<(), StoreError>;
 }
 
 /// A node's persisted voting state.
@@ -121,7 +121,7 @@ pub struct Promises {
 impl Promises {
     /// Returns the result of [`Storage::promise`] if it needs no write, or `None` if the promise is new and must be
     /// persisted.
-    pub fn answer(&self, term: Term, leader: &NodeId) -> Option<Term> {
+    pub fn check(&self, term: Term, leader: &NodeId) -> Option<Term> {
         if self.highest > term {
             return Some(self.highest);
         }
@@ -167,11 +167,11 @@ impl Storage for Store {
         Self::promise(self, term, leader)
     }
 
-    fn origin(&self) -> Result<Option<Origin>, StoreError> {
+    fn origin(&self) -> Result<Option<FleetId>, StoreError> {
         Self::origin(self)
     }
 
-    fn set_origin(&self, origin: Option<Origin>) -> Result<(), StoreError> {
+    fn set_origin(&self, origin: Option<FleetId>) -> Result<(), StoreError> {
         Self::set_origin(self, origin)
     }
 
@@ -179,11 +179,11 @@ impl Storage for Store {
         Self::history(self, kind)
     }
 
-    fn body(&self, kind: DocumentKind, revision_id: Stamp) -> Result<Option<String>, StoreError> {
+    fn body(&self, kind: DocumentKind, revision_id: RevisionId) -> Result<Option<String>, StoreError> {
         Self::body(self, kind, revision_id)
     }
 
-    fn body_lengths(&self, kind: DocumentKind) -> Result<BTreeMap<Stamp, usize>, StoreError> {
+    fn body_lengths(&self, kind: DocumentKind) -> Result<BTreeMap<RevisionId, usize>, StoreError> {
         Self::body_lengths(self, kind)
     }
 
@@ -203,14 +203,14 @@ impl Storage for Store {
         Self::conflicts(self, kind)
     }
 
-    fn change(&self, kind: DocumentKind, change: &Change) -> Result<(), StoreError> {
-        Self::change(self, kind, change)
+    fn apply(&self, kind: DocumentKind, change: &StoreChange) -> Result<(), StoreError> {
+        Self::apply(self, kind, change)
     }
 
     fn erase_bodies(
         &self,
         kind: DocumentKind,
-        newest: Stamp,
+        newest: RevisionId,
         should_erase: fn(&str) -> bool,
     ) -> Result<usize, StoreError> {
         let erased = Self::erase_bodies(self, kind, newest, should_erase)?;
@@ -224,7 +224,7 @@ impl Storage for Store {
         Self::members(self)
     }
 
-    fn remember_members(&self, updated: &[KnownMember], expired: &[String]) -> Result<(), StoreError> {
-        Self::remember_members(self, updated, expired)
+    fn update_members(&self, updated: &[KnownMember], expired: &[String]) -> Result<(), StoreError> {
+        Self::update_members(self, updated, expired)
     }
 }

@@ -21,21 +21,21 @@ pub fn is_far_above(term: Term, known: Term) -> bool {
 }
 
 /// Returns the highest term in a node's claim or revisions.
-pub(crate) fn spoken(report: &NodeReport) -> Term {
+pub(crate) fn highest_reported(report: &NodeReport) -> Term {
     let held = report.held.values().map(|revision_id| revision_id.revision.term);
     held.chain(report.claim).max().unwrap_or_default()
 }
 
 /// Returns the highest term that more than half of the nodes have reached, given one term per node. A single node
 /// cannot forge it.
-pub(crate) fn of_majority(mut terms: Vec<Term>) -> Term {
+pub(crate) fn majority_term(mut terms: Vec<Term>) -> Term {
     terms.sort_unstable_by(|a, b| b.cmp(a));
     terms.get(terms.len() / 2).copied().unwrap_or_default()
 }
 
 /// Removes the claim and revisions with terms far above `known` from `report`. Returns whether there were any.
-pub(crate) fn discount(report: &mut Arc<NodeReport>, known: Term) -> bool {
-    if !is_far_above(spoken(report), known) {
+pub(crate) fn strip_implausible(report: &mut Arc<NodeReport>, known: Term) -> bool {
+    if !is_far_above(highest_reported(report), known) {
         return false;
     }
     let report = Arc::make_mut(report);
@@ -47,15 +47,15 @@ pub(crate) fn discount(report: &mut Arc<NodeReport>, known: Term) -> bool {
 
 #[cfg(test)]
 mod tests {
-    use hafleet_model::{Digest, DocumentKind, NodeId, Revision, Stamp};
+    use hafleet_model::{Digest, DocumentKind, NodeId, Revision, RevisionId};
 
     use super::*;
 
-    const FAR: Term = Term(1 << 50);
+    const IMPLAUSIBLE_TERM: Term = Term(1 << 50);
 
     #[test]
     fn single_node_cannot_forge_the_majority_term() {
-        let majority_of = |terms: &[u64]| of_majority(terms.iter().copied().map(Term).collect()).0;
+        let majority_of = |terms: &[u64]| majority_term(terms.iter().copied().map(Term).collect()).0;
         assert_eq!(majority_of(&[5, 1 << 50, 4]), 5);
         assert_eq!(majority_of(&[5, 1 << 50]), 5, "a majority of two nodes is both");
         assert_eq!(majority_of(&[0, 7_000_000, 7_000_001, 7_000_000]), 7_000_000);
@@ -65,23 +65,23 @@ mod tests {
 
     #[test]
     fn only_implausible_terms_are_stripped() {
-        let revision_id = |term| Stamp {
+        let revision_id = |term| RevisionId {
             revision: Revision::new(term, 1),
             digest: Digest::of(b"x"),
         };
         let address = "192.0.2.1:7400".parse().unwrap();
         let mut report = crate::facts::blank_report(NodeId::new("a").unwrap(), 1, address);
-        report.claim = Some(FAR);
+        report.claim = Some(IMPLAUSIBLE_TERM);
         report.held = [
             (DocumentKind::Spec, revision_id(Term(3))),
-            (DocumentKind::Endpoints, revision_id(FAR)),
+            (DocumentKind::Endpoints, revision_id(IMPLAUSIBLE_TERM)),
         ]
         .into();
         let mut stripped = Arc::new(report);
-        assert!(discount(&mut stripped, Term(4)));
+        assert!(strip_implausible(&mut stripped, Term(4)));
         assert_eq!(stripped.claim, None);
         assert_eq!(stripped.held.len(), 1);
-        assert!(!discount(&mut stripped, Term(4)), "nothing is left to strip");
+        assert!(!strip_implausible(&mut stripped, Term(4)), "nothing is left to strip");
         assert!(!is_far_above(Term(MAX_TERM_STEP + 4), Term(4)));
         assert!(is_far_above(Term(MAX_TERM_STEP + 5), Term(4)));
     }

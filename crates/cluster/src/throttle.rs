@@ -4,25 +4,25 @@ use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 
 /// The minimum interval between two log entries for the same error.
-const SILENCE: Duration = Duration::from_secs(30);
+const REPEAT_INTERVAL: Duration = Duration::from_secs(30);
 
 /// The last logged error of each operation, and its time.
 #[derive(Debug, Default)]
 pub(crate) struct LogThrottle {
-    said: BTreeMap<&'static str, (Instant, String)>,
+    last_logged: BTreeMap<&'static str, (Instant, String)>,
 }
 
 impl LogThrottle {
     /// Returns whether to log `error`, because it differs from the operation's previous error or that was logged long
     /// ago.
-    pub(crate) fn is_due(&mut self, now: Instant, operation: &'static str, error: &str) -> bool {
+    pub(crate) fn should_log(&mut self, now: Instant, operation: &'static str, error: &str) -> bool {
         let is_repeat = |(logged_at, message): &(Instant, String)| {
-            message == error && now.saturating_duration_since(*logged_at) < SILENCE
+            message == error && now.saturating_duration_since(*logged_at) < REPEAT_INTERVAL
         };
-        if self.said.get(operation).is_some_and(is_repeat) {
+        if self.last_logged.get(operation).is_some_and(is_repeat) {
             return false;
         }
-        self.said.insert(operation, (now, error.to_owned()));
+        self.last_logged.insert(operation, (now, error.to_owned()));
         true
     }
 }
@@ -36,10 +36,10 @@ mod tests {
         let mut throttle = LogThrottle::default();
         let start = Instant::now();
         let at = |tenths: u64| start + Duration::from_millis(100 * tenths);
-        let logged = (0..600).filter(|tenths| throttle.is_due(at(*tenths), "term", "read-only"));
+        let logged = (0..600).filter(|tenths| throttle.should_log(at(*tenths), "term", "read-only"));
         assert_eq!(logged.collect::<Vec<_>>(), [0, 300]);
-        assert!(throttle.is_due(at(600), "members", "read-only"));
-        assert!(throttle.is_due(at(600), "term", "full"));
-        assert!(!throttle.is_due(at(601), "term", "full"));
+        assert!(throttle.should_log(at(600), "members", "read-only"));
+        assert!(throttle.should_log(at(600), "term", "full"));
+        assert!(!throttle.should_log(at(601), "term", "full"));
     }
 }

@@ -10,10 +10,10 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use hafleet_model::report::NodeReport;
-use hafleet_model::{Digest, DocumentKind, NodeId, Origin, Stamp, Term};
+use hafleet_model::{Digest, DocumentKind, NodeId, FleetId, RevisionId, Term};
 
-use crate::absent::Absent;
-use crate::documents::{Documents, is_another};
+use crate::absent_node::AbsentNode;
+use crate::documents::{Documents, origins_differ};
 use crate::leadership::{Candidate, Presence, Role};
 
 /// The state of the connection to a peer.
@@ -32,15 +32,15 @@ pub enum LinkState {
         since: Instant,
         reason: String,
         /// The side that rejected the other's certificate, if that caused the failure.
-        refused_by: Option<Side>,
+        rejected_by: Option<ConnectionSide>,
     },
 }
 
 /// One end of a connection.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Side {
-    Us,
-    Them,
+pub enum ConnectionSide {
+    Local,
+    Remote,
 }
 
 /// A member's availability, as seen by this node.
@@ -96,7 +96,7 @@ pub struct Member {
     /// The state of this node's connection to the member. `None` for this node itself, and if there is no link.
     pub link: Option<LinkState>,
     /// A digest of the conflict IDs for each document that has conflicts.
-    pub lost: BTreeMap<DocumentKind, Digest>,
+    pub conflict_digests: BTreeMap<DocumentKind, Digest>,
     /// Whether the member counts towards the quorum. A removed node does not, until it is readmitted.
     pub is_counted: bool,
 }
@@ -104,7 +104,7 @@ pub struct Member {
 impl Member {
     /// Returns how long the member has been unreachable from this node while alive in gossip. A node that has just
     /// failed briefly looks the same.
-    pub fn cut_off_for(&self) -> Option<Duration> {
+    pub fn unreachable_for(&self) -> Option<Duration> {
         match (&self.liveness, self.link.as_ref()?) {
             (
                 Liveness::Suspect { .. },
@@ -117,7 +117,7 @@ impl Member {
 
 /// The current leader and term, as seen by this node.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Standing {
+pub struct LeadershipStatus {
     pub role: Role,
     /// The leader, which may be this node. `None` during an election.
     pub leader: Option<NodeId>,
@@ -125,8 +125,8 @@ pub struct Standing {
     pub term: Term,
 }
 
-impl Standing {
-    pub(crate) fn of(role: &Role, local_id: &NodeId, highest: Term) -> Self {
+impl LeadershipStatus {
+    pub(crate) fn from_role(role: &Role, local_id: &NodeId, highest: Term) -> Self {
         let (leader, term) = match role {
             Role::Leader(term) => (Some(local_id.clone()), *term),
             Role::Follower(id, term) => (Some(id.clone()), *term),
@@ -151,10 +151,10 @@ pub struct View {
     pub members: Vec<Member>,
     /// The seeds that have never been reached, until this node has been part of a quorum. Each may be a node of an
     /// existing fleet, and counts as a dead member.
-    pub unmet_seeds: Vec<String>,
+    pub unreached_seeds: Vec<String>,
     /// Set if this node has never been part of a quorum and too few of its seeds are live.
-    pub seeds_short: Option<SeedsShort>,
-    pub leadership: Standing,
+    pub seed_shortfall: Option<SeedShortfall>,
+    pub leadership: LeadershipStatus,
 }
 
 /// The lack of a live majority of seeds, which prevents a quorum.
@@ -162,11 +162,11 @@ pub struct View {
 /// If a fleet forms during a partition, each side may hold a majority of the nodes that it has met, but only one can
 /// hold a majority of the seeds.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct SeedsShort {
+pub struct SeedShortfall {
     /// The seeds that are not live.
-    pub silent: Vec<String>,
+    pub unreachable: Vec<String>,
     /// The number of seeds, including this node.
-    pub of: usize,
+    pub total: usize,
 }
 
 impl View {
@@ -175,7 +175,7 @@ impl View {
     }
 
     /// Returns this node's own entry.
-    pub fn own(&self) -> Option<&Member> {
+    pub fn local_member(&self) -> Option<&Member> {
         self.members.iter().find(|member| member.is_self)
     }
 
@@ -191,11 +191,11 @@ impl View {
 
     /// Returns the fleet size used for the quorum: the counted members plus the unreached seeds.
     pub fn known_count(&self) -> usize {
-        self.counted().count() + self.unmet_seeds.len()
+        self.counted().count() + self.unreached_seeds.len()
     }
 
     /// Returns whether `nodes` form a quorum. Duplicates and nodes that are not members are ignored.
-    pub fn is_majority<'a>(&self, nodes: impl IntoIterator<Item = &'a NodeId>) -> bool {
+    pub fn forms_quorum<'a>(&self, nodes: impl IntoIterator<Item = &'a NodeId>) -> bool {
         let nodes: BTreeSet<_> = nodes.into_iter().collect();
         self.is_quorum(|member| nodes.contains(&member.report.id))
     }
@@ -207,7 +207,7 @@ impl View {
     fn is_quorum(&self, is_selected: impl Fn(&Member) -> bool) -> bool {
         let selected = self.counted().filter(|member| is_selected(member)).count();
         let (selected_admitted, admitted) = self.count_admitted(is_selected);
-        self.seeds_short.is_none()
+        self.seed_shortfall.is_none()
             && selected * 2 > self.known_count()
             && selected_admitted * 2 >= admitted
     }
@@ -223,30 +223,30 @@ impl View {
     }
 
     /// Returns whether `nodes` includes every counted member, and no unknown member can exist.
-    pub fn is_everyone(&self, nodes: &BTreeSet<NodeId>) -> bool {
+    pub fn includes_all_members(&self, nodes: &BTreeSet<NodeId>) -> bool {
         let mut counted = self.counted();
-        self.unmet_seeds.is_empty()
-            && self.seeds_short.is_none()
+        self.unreached_seeds.is_empty()
+            && self.seed_shortfall.is_none()
             && counted.all(|member| nodes.contains(&member.report.id))
     }
 
     /// Returns whether the live members form a quorum.
-    pub fn has_majority(&self) -> bool {
+    pub fn has_quorum(&self) -> bool {
         self.is_quorum(|member| member.liveness.is_live())
     }
 
     /// Returns whether most members are live, but form no quorum because the fleet has not admitted enough of them.
     pub fn lacks_admitted_members(&self) -> bool {
-        self.seeds_short.is_none()
+        self.seed_shortfall.is_none()
             && self.live_count() * 2 > self.known_count()
-            && !self.has_majority()
+            && !self.has_quorum()
     }
 
     /// Returns the number of live nodes and the number of all nodes, in the group that decides whether there is a quorum.
     pub fn quorum_counts(&self) -> (usize, usize) {
         let (live, known) = (self.live_count(), self.known_count());
-        match &self.seeds_short {
-            Some(shortfall) if live * 2 > known => (shortfall.of - shortfall.silent.len(), shortfall.of),
+        match &self.seed_shortfall {
+            Some(shortfall) if live * 2 > known => (shortfall.total - shortfall.unreachable.len(), shortfall.total),
             None if self.lacks_admitted_members() => {
                 self.count_admitted(|member| member.liveness.is_live())
             }
@@ -255,8 +255,8 @@ impl View {
     }
 
     /// Returns the fleet identity, if this node knows that a quorum has stored it.
-    pub fn origin(&self) -> Option<Origin> {
-        self.own()?.report.origin
+    pub fn origin(&self) -> Option<FleetId> {
+        self.local_member()?.report.origin
     }
 
     /// Returns whether `member` belongs to another fleet than a node whose documents carry `local_origin`.
@@ -264,10 +264,10 @@ impl View {
     /// A fleet has no identity until its first unforced write, and its nodes learn the identity one by one. Until then,
     /// an identity is foreign if the nodes without one hold a spec, and form a majority alone or with the holders of
     /// the most widespread identity.
-    pub(crate) fn is_foreign(&self, local_origin: Option<Origin>, member: &Member) -> bool {
+    pub(crate) fn is_foreign(&self, local_origin: Option<FleetId>, member: &Member) -> bool {
         let member_origin = member.report.origin;
         if local_origin.is_some() || member_origin.is_none() {
-            return is_another(local_origin, member_origin);
+            return origins_differ(local_origin, member_origin);
         }
         let live = || self.counted().filter(|other| other.liveness.is_live());
         let holders = |origin| live().filter(move |other| other.report.origin == origin);
@@ -282,57 +282,57 @@ impl View {
     }
 
     /// Returns the live members whose agents predate fleet identities. The fleet gets no identity while there are any.
-    pub fn without_origins(&self) -> impl Iterator<Item = &Member> {
+    pub fn without_origin_support(&self) -> impl Iterator<Item = &Member> {
         let live = self.counted().filter(|member| member.liveness.is_live());
         live.filter(|member| !member.report.knows_origins)
     }
 
     /// Returns whether the next spec write may generate the fleet identity: no member has one, there is a quorum, and
     /// all live members support identities.
-    pub fn may_draw_origin(&self) -> bool {
+    pub fn can_generate_origin(&self) -> bool {
         let mut with_origin = self
             .members
             .iter()
             .filter(|member| member.report.origin.is_some());
-        self.has_majority() && with_origin.next().is_none() && self.without_origins().next().is_none()
+        self.has_quorum() && with_origin.next().is_none() && self.without_origin_support().next().is_none()
     }
 
     /// Returns the nodes that count towards the quorum but are not live. `now_ms` is the Unix time.
-    pub fn absent(&self, now_ms: i64) -> Vec<Absent> {
+    pub fn absent(&self, now_ms: i64) -> Vec<AbsentNode> {
         let dead = self.counted().filter_map(|member| {
             let Liveness::Dead { reason } = &member.liveness else {
                 return None;
             };
             let elapsed_ms = now_ms.saturating_sub(member.last_seen_ms);
-            Some(Absent {
+            Some(AbsentNode {
                 name: member.report.id.to_string(),
                 reason: reason.clone(),
-                unseen_for: Some(Duration::from_millis(
+                last_seen_ago: Some(Duration::from_millis(
                     u64::try_from(elapsed_ms).unwrap_or_default(),
                 )),
             })
         });
-        let unreached = self.unmet_seeds.iter().map(|seed| Absent {
+        let unreached = self.unreached_seeds.iter().map(|seed| AbsentNode {
             name: seed.clone(),
             reason: "a seed that this node has never reached".to_owned(),
-            unseen_for: None,
+            last_seen_ago: None,
         });
         // Silent seeds are usually the dead members again, so they are listed only if most members are live.
         let are_most_live = self.live_count() * 2 > self.known_count();
-        let shortfall = self.seeds_short.iter().filter(|_| are_most_live);
+        let shortfall = self.seed_shortfall.iter().filter(|_| are_most_live);
         let silent = shortfall
-            .flat_map(|shortfall| &shortfall.silent)
-            .filter(|seed| !self.unmet_seeds.contains(seed))
-            .map(|seed| Absent {
+            .flat_map(|shortfall| &shortfall.unreachable)
+            .filter(|seed| !self.unreached_seeds.contains(seed))
+            .map(|seed| AbsentNode {
                 name: seed.clone(),
                 reason: "a seed; a new fleet needs more than half of its seeds".to_owned(),
-                unseen_for: None,
+                last_seen_ago: None,
             });
         dead.chain(unreached).chain(silent).collect()
     }
 
     /// Returns the live members that report this revision as their newest of `kind`.
-    pub fn holders(&self, kind: DocumentKind, revision_id: Stamp) -> impl Iterator<Item = &NodeId> {
+    pub fn holders(&self, kind: DocumentKind, revision_id: RevisionId) -> impl Iterator<Item = &NodeId> {
         let live = self.live();
         live.filter(move |member| member.report.held.get(&kind) == Some(&revision_id))
             .map(|member| &member.report.id)
@@ -366,7 +366,7 @@ pub(crate) struct PeerObservation {
     /// Whether the report comes from gossip rather than from the store.
     pub(crate) is_current: bool,
     pub(crate) is_alive_in_gossip: bool,
-    pub(crate) is_beating: bool,
+    pub(crate) has_recent_heartbeat: bool,
     pub(crate) has_left: bool,
     /// The node to which the peer wants to hand over leadership.
     pub(crate) successor: Option<NodeId>,
@@ -374,7 +374,7 @@ pub(crate) struct PeerObservation {
     /// failure detection time. The refusals then come from the network in between.
     pub(crate) is_refusal_outweighed: bool,
     pub(crate) link: Option<LinkState>,
-    pub(crate) lost: BTreeMap<DocumentKind, Digest>,
+    pub(crate) conflict_digests: BTreeMap<DocumentKind, Digest>,
     pub(crate) last_seen_ms: i64,
 }
 
@@ -394,12 +394,12 @@ impl PeerObservation {
     }
 
     /// Returns whether the peer is connected or its heartbeats are currently arriving.
-    pub(crate) fn is_heard(&self) -> bool {
+    pub(crate) fn is_responsive(&self) -> bool {
         match &self.link {
             _ if self.has_left || !self.is_current => false,
             Some(LinkState::Connected) => true,
-            Some(LinkState::Refused { .. }) => self.is_refusal_outweighed && self.is_beating,
-            _ => self.is_beating,
+            Some(LinkState::Refused { .. }) => self.is_refusal_outweighed && self.has_recent_heartbeat,
+            _ => self.has_recent_heartbeat,
         }
     }
 
@@ -440,13 +440,13 @@ impl PeerObservation {
         Candidate {
             id: self.report.id.clone(),
             presence: self.presence(),
-            is_fit: self.report.unfit.is_none(),
+            is_eligible: self.report.unfit.is_none(),
             is_settling: self.report.is_settling,
             // A claim stored before this agent started is no evidence of current leadership.
             claim: self.report.claim.filter(|_| self.is_current),
-            is_heard: self.is_heard(),
+            is_responsive: self.is_responsive(),
             successor: self.successor.clone(),
-            unanswered_since: match &self.link {
+            unreachable_since: match &self.link {
                 Some(LinkState::Unreachable { since, .. }) if self.is_current => Some(*since),
                 _ => None,
             },
@@ -461,7 +461,7 @@ impl PeerObservation {
             last_seen_ms: self.last_seen_ms,
             is_self: false,
             link: self.link,
-            lost: self.lost,
+            conflict_digests: self.conflict_digests,
             is_counted,
         }
     }
@@ -472,16 +472,16 @@ impl PeerObservation {
 pub(crate) fn held_by_peers(
     view: &View,
     documents: &Documents,
-) -> BTreeMap<DocumentKind, BTreeMap<Stamp, Vec<NodeId>>> {
-    let local_origin = documents.named_origin();
-    let mut held: BTreeMap<DocumentKind, BTreeMap<Stamp, Vec<NodeId>>> = BTreeMap::new();
+) -> BTreeMap<DocumentKind, BTreeMap<RevisionId, Vec<NodeId>>> {
+    let local_origin = documents.effective_origin();
+    let mut held: BTreeMap<DocumentKind, BTreeMap<RevisionId, Vec<NodeId>>> = BTreeMap::new();
     for member in view.live_peers() {
         let origin = member.report.origin;
         if view.is_foreign(local_origin, member) {
             continue;
         }
         for (kind, revision_id) in &member.report.held {
-            if origin.is_none() && documents.is_of_others(*kind, *revision_id) {
+            if origin.is_none() && documents.is_foreign_conflict(*kind, *revision_id) {
                 continue;
             }
             held.entry(*kind)
@@ -507,12 +507,12 @@ mod tests {
             )),
             is_current: true,
             is_alive_in_gossip: true,
-            is_beating: true,
+            has_recent_heartbeat: true,
             has_left: false,
             successor: None,
             is_refusal_outweighed: false,
             link: Some(link),
-            lost: BTreeMap::new(),
+            conflict_digests: BTreeMap::new(),
             last_seen_ms: 0,
         }
     }
@@ -547,7 +547,7 @@ mod tests {
         let suspect = observation(LinkState::Unreachable {
             since: now,
             reason: "no answer".into(),
-            refused_by: None,
+            rejected_by: None,
         });
         assert_eq!(suspect.liveness().to_string(), "suspect: no answer");
         assert!(suspect.liveness().is_live());
@@ -577,14 +577,14 @@ mod tests {
         let id = |name: &str| NodeId::new(name).unwrap();
         let view = View {
             members: vec![member("a", true), member("b", true), member("c", false)],
-            unmet_seeds: Vec::new(),
-            seeds_short: None,
-            leadership: Standing::of(&Role::Leader(Term(1)), &id("a"), Term(1)),
+            unreached_seeds: Vec::new(),
+            seed_shortfall: None,
+            leadership: LeadershipStatus::from_role(&Role::Leader(Term(1)), &id("a"), Term(1)),
         };
         assert_eq!((view.known_count(), view.live_count()), (2, 2));
-        assert!(view.is_majority(&[id("a"), id("b")]));
-        assert!(!view.is_majority(&[id("a"), id("c"), id("a")]));
-        assert!(view.has_majority());
+        assert!(view.forms_quorum(&[id("a"), id("b")]));
+        assert!(!view.forms_quorum(&[id("a"), id("c"), id("a")]));
+        assert!(view.has_quorum());
     }
 
     #[test]
@@ -602,18 +602,18 @@ mod tests {
         let broken = observation(LinkState::Unreachable {
             since,
             reason: "no answer".into(),
-            refused_by: None,
+            rejected_by: None,
         });
-        assert_eq!(broken.candidate().unanswered_since, Some(since));
+        assert_eq!(broken.candidate().unreachable_since, Some(since));
         let stored = PeerObservation {
             is_current: false,
             ..broken
         };
-        assert_eq!(stored.candidate().unanswered_since, None);
+        assert_eq!(stored.candidate().unreachable_since, None);
         let refused = observation(LinkState::Refused { since });
-        assert_eq!(refused.candidate().unanswered_since, None);
+        assert_eq!(refused.candidate().unreachable_since, None);
         let connected = observation(LinkState::Connected);
         assert!(connected.is_connected());
-        assert_eq!(connected.candidate().unanswered_since, None);
+        assert_eq!(connected.candidate().unreachable_since, None);
     }
 }

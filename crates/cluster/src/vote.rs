@@ -6,7 +6,7 @@ use std::sync::Arc;
 use hafleet_model::{NodeId, Term};
 
 use crate::documents::Documents;
-use crate::exchange::answer::{self, Refusal};
+use crate::exchange::handlers::{self, HandlerError};
 use crate::view::View;
 
 /// A vote in which a node asks its peers to promise it a term.
@@ -32,8 +32,8 @@ impl TermVote {
         term: Term,
         peers: impl IntoIterator<Item = NodeId>,
         documents: &Documents,
-    ) -> Result<Self, Refusal> {
-        answer::heads(documents, local_id, term)?;
+    ) -> Result<Self, HandlerError> {
+        handlers::heads(documents, local_id, term)?;
         Ok(Self {
             view: Arc::clone(view),
             term,
@@ -62,7 +62,7 @@ impl TermVote {
 
     /// Returns whether a quorum has promised the term, or `None` while responses that could decide it are pending.
     pub fn outcome(&self) -> Option<bool> {
-        let is_won = self.view.is_majority(&self.promised);
+        let is_won = self.view.forms_quorum(&self.promised);
         (is_won || self.pending.is_empty()).then_some(is_won)
     }
 }

@@ -8,9 +8,9 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::future::join_all;
-use hafleet_aws::{AskEc2, ConnectEc2, Ec2Settings};
+use hafleet_aws::{Ec2Api, Ec2Factory, Ec2Settings};
 use hafleet_cluster::{Cluster, View};
-use hafleet_dns::Zones;
+use hafleet_dns::ZoneLookup;
 use hafleet_model::report::NodeReport;
 use hafleet_state::{Activation, Outcome, Reconcile, watch_for};
 use tokio::sync::watch;
@@ -18,7 +18,7 @@ use tokio::time::Instant;
 
 use crate::fitness::Fitness;
 use crate::fitness::resources::{Probe, RequiredResources};
-use crate::fitness::rule::{Inability, Job};
+use crate::fitness::rule::{JobFault, Job};
 use crate::virtual_ip::elastic::read::check_access;
 
 /// The shortest interval between two probes of a resource by one node.
@@ -32,10 +32,10 @@ const STAGGER: Duration = Duration::from_millis(200);
 pub struct AccessLoop {
     cluster: Cluster,
     view: watch::Receiver<Arc<View>>,
-    inabilities: watch::Receiver<BTreeMap<Job, Inability>>,
+    inabilities: watch::Receiver<BTreeMap<Job, JobFault>>,
     required: RequiredResources,
-    ec2: Arc<dyn AskEc2>,
-    zones: Arc<dyn Zones>,
+    ec2: Arc<dyn Ec2Api>,
+    zones: Arc<dyn ZoneLookup>,
     /// The keys that the leader listed in the last round, or `None` if this node was the leader.
     requested: Option<BTreeSet<String>>,
     /// The result of the last probe for each requested key, and when the next probe is due.
@@ -48,8 +48,8 @@ impl AccessLoop {
         cluster: Cluster,
         fitness: &Fitness,
         required: RequiredResources,
-        ec2: ConnectEc2,
-        zones: Arc<dyn Zones>,
+        ec2: Ec2Factory,
+        zones: Arc<dyn ZoneLookup>,
     ) -> Self {
         Self {
             view: cluster.view(),
@@ -101,8 +101,8 @@ impl AccessLoop {
 
     fn publish(&self, view: &View, access: impl Iterator<Item = (String, bool)>) {
         let access = Some(access.take(NodeReport::MAX_ACCESS).collect());
-        if view.own().is_none_or(|own| own.report.access != access) {
-            self.cluster.report(|report| report.access = access);
+        if view.local_member().is_none_or(|own| own.report.access != access) {
+            self.cluster.update_report(|report| report.access = access);
         }
     }
 }

@@ -8,61 +8,61 @@ use std::time::Duration;
 
 use hafleet_cluster::Cluster;
 use hafleet_kit::abridged;
-use hafleet_model::report::MachineTrouble;
+use hafleet_model::report::NodeCondition;
 use tokio::time::Instant;
 
 /// How long a condition must persist before it is reported. This hides transient faults, such as those caused by a
 /// newly applied spec or a retried call.
-const LASTING: Duration = Duration::from_secs(10);
+const REPORT_DELAY: Duration = Duration::from_secs(10);
 
 /// The minimum interval between updates of a condition's message. Some messages contain an elapsed time and change
 /// every second.
-const AGAIN: Duration = Duration::from_secs(60);
+const MIN_UPDATE_INTERVAL: Duration = Duration::from_secs(60);
 
 /// Debounces the conditions of one leader task and publishes them in the node's report.
 pub(crate) struct ConditionReporter {
     cluster: Cluster,
-    kinds: &'static [MachineTrouble],
-    since: BTreeMap<MachineTrouble, Instant>,
-    told: BTreeMap<MachineTrouble, (String, Instant)>,
+    kinds: &'static [NodeCondition],
+    first_seen: BTreeMap<NodeCondition, Instant>,
+    reported: BTreeMap<NodeCondition, (String, Instant)>,
 }
 
 impl ConditionReporter {
     /// Creates a reporter that owns these `kinds` of conditions.
-    pub(crate) fn new(cluster: &Cluster, kinds: &'static [MachineTrouble]) -> Self {
+    pub(crate) fn new(cluster: &Cluster, kinds: &'static [NodeCondition]) -> Self {
         Self {
             cluster: cluster.clone(),
             kinds,
-            since: BTreeMap::new(),
-            told: BTreeMap::new(),
+            first_seen: BTreeMap::new(),
+            reported: BTreeMap::new(),
         }
     }
 
     /// Reports the `current` conditions that have persisted long enough, and clears those that are resolved.
-    pub(crate) fn tell(&mut self, current: &BTreeMap<MachineTrouble, String>) {
+    pub(crate) fn update(&mut self, current: &BTreeMap<NodeCondition, String>) {
         let now = Instant::now();
-        self.since.retain(|kind, _| current.contains_key(kind));
+        self.first_seen.retain(|kind, _| current.contains_key(kind));
         let mut has_changed = false;
         for kind in self.kinds {
             let Some(message) = current.get(kind) else {
-                has_changed |= self.told.remove(kind).is_some();
+                has_changed |= self.reported.remove(kind).is_some();
                 continue;
             };
-            let since = *self.since.entry(*kind).or_insert(now);
-            let is_due = match self.told.get(kind) {
-                None => now.saturating_duration_since(since) >= LASTING,
-                Some((reported, at)) => reported != message && now.saturating_duration_since(*at) >= AGAIN,
+            let since = *self.first_seen.entry(*kind).or_insert(now);
+            let is_due = match self.reported.get(kind) {
+                None => now.saturating_duration_since(since) >= REPORT_DELAY,
+                Some((reported, at)) => reported != message && now.saturating_duration_since(*at) >= MIN_UPDATE_INTERVAL,
             };
             if is_due {
-                self.told.insert(*kind, (message.clone(), now));
+                self.reported.insert(*kind, (message.clone(), now));
                 has_changed = true;
             }
         }
         if !has_changed {
             return;
         }
-        let (kinds, reported) = (self.kinds, &self.told);
-        self.cluster.report(|report| {
+        let (kinds, reported) = (self.kinds, &self.reported);
+        self.cluster.update_report(|report| {
             report.troubles.retain(|kind, _| !kinds.contains(kind));
             let reported = reported.iter().map(|(kind, (message, _))| (*kind, message.clone()));
             report.troubles.extend(reported);
@@ -72,8 +72,8 @@ impl ConditionReporter {
 
 /// Formats one message per kind of condition: the names of the affected objects, and the reason for the first of them.
 pub(crate) fn with_reasons<T: AsRef<str>>(
-    kinds: [(MachineTrouble, &[(T, T)]); 2],
-) -> BTreeMap<MachineTrouble, String> {
+    kinds: [(NodeCondition, &[(T, T)]); 2],
+) -> BTreeMap<NodeCondition, String> {
     let messages = kinds.into_iter().filter_map(|(kind, affected)| {
         let (_, reason) = affected.first()?;
         let names = abridged(affected.iter().map(|(name, _)| name.as_ref()), 1);

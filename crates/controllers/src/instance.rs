@@ -11,7 +11,7 @@ pub(crate) struct Ec2Instance {
 
 impl Ec2Instance {
     /// Returns the instance that a node reports. Falls back to the node ID if that is an instance ID.
-    pub(crate) fn of(report: &NodeReport) -> Option<Self> {
+    pub(crate) fn from_report(report: &NodeReport) -> Option<Self> {
         let id = report.id.as_str();
         match &report.instance {
             Some(instance) => Some(Self {

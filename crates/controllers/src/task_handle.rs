@@ -7,7 +7,7 @@ use tokio::sync::{Notify, oneshot, watch};
 /// A leader task's queue of pending requests (`R`) and its latest status (`S`).
 pub struct TaskHandle<R, S> {
     requests: Mutex<Vec<R>>,
-    asked: Notify,
+    notify: Notify,
     /// `None` while this node is not the leader.
     status: watch::Sender<Option<S>>,
 }
@@ -16,7 +16,7 @@ impl<R, S> Default for TaskHandle<R, S> {
     fn default() -> Self {
         Self {
             requests: Mutex::default(),
-            asked: Notify::default(),
+            notify: Notify::default(),
             status: watch::Sender::new(None),
         }
     }
@@ -24,15 +24,15 @@ impl<R, S> Default for TaskHandle<R, S> {
 
 impl<R, S> TaskHandle<R, S> {
     /// Queues a request for the task's next iteration.
-    pub fn ask(&self, request: R) {
+    pub fn send(&self, request: R) {
         self.requests.lock().push(request);
-        self.asked.notify_one();
+        self.notify.notify_one();
     }
 
     /// Queues a request and waits for the response. Returns `None` if this node is not the leader or loses leadership.
-    pub async fn answer<T>(&self, request: impl FnOnce(oneshot::Sender<T>) -> R) -> Option<T> {
+    pub async fn call<T>(&self, request: impl FnOnce(oneshot::Sender<T>) -> R) -> Option<T> {
         let (reply, response) = oneshot::channel();
-        self.ask(request(reply));
+        self.send(request(reply));
         response.await.ok()
     }
 
@@ -46,28 +46,28 @@ impl<R, S> TaskHandle<R, S> {
 
     /// Removes and returns all queued requests. Dropping a request signals to its caller that this node is not the
     /// leader.
-    pub fn take(&self) -> Vec<R> {
+    pub fn take_requests(&self) -> Vec<R> {
         std::mem::take(&mut *self.requests.lock())
     }
 
     /// Waits until a request has been queued since the previous call. Cancel-safe.
-    pub(crate) async fn asked(&self) {
-        self.asked.notified().await;
+    pub(crate) async fn notified(&self) {
+        self.notify.notified().await;
     }
 
     /// Clears the status and drops all queued requests, so that their callers learn that this node is not the leader.
     pub(crate) fn close(&self) {
-        self.show(None);
-        drop(self.take());
+        self.set_status(None);
+        drop(self.take_requests());
     }
 
-    pub(crate) fn show(&self, status: Option<S>) {
+    pub(crate) fn set_status(&self, status: Option<S>) {
         self.status.send_replace(status);
     }
 }
 
 /// Returns the retryable error for a new leader whose tasks have not started yet.
-pub(crate) fn has_just_begun() -> Failure {
+pub(crate) fn leader_not_ready() -> Failure {
     Failure::NoLeader {
         reason: "the new leader is not ready yet".to_owned(),
     }

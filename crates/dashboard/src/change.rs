@@ -14,23 +14,23 @@ use http::StatusCode;
 use tokio::time::sleep;
 
 use crate::Session;
-use crate::fields::{Fields, encoded};
-use crate::fleet::Refused;
+use crate::fields::{Fields, url_encode};
+use crate::client::RequestError;
 use crate::notice::Notice;
-use crate::words;
+use crate::formatting;
 
 /// How many times to poll an agent until it has received a write.
-const LOOKS: usize = 50;
-const PAUSE: Duration = Duration::from_millis(100);
+const MAX_POLLS: usize = 50;
+const POLL_INTERVAL: Duration = Duration::from_millis(100);
 
 /// Performs a form's action, and redirects to the relevant page with a notice of the result.
-pub(crate) async fn carry_out(
+pub(crate) async fn handle_action(
     Extension(session): Extension<Arc<Session>>,
     Path(action): Path<String>,
     body: Bytes,
 ) -> Response {
-    let fields = Fields::read(&body);
-    let backend_page = format!("backends?name={}&", encoded(fields.text("backend")));
+    let fields = Fields::parse(&body);
+    let backend_page = format!("backends?name={}&", url_encode(fields.text("backend")));
     let (page, result) = match action.as_str() {
         "drain-node" => ("fleet?", session.drain_node(&fields).await),
         "undrain-node" => ("fleet?", session.undrain_node(&fields).await),
@@ -38,16 +38,16 @@ pub(crate) async fn carry_out(
         "leave-fleet" => ("members?", session.leave_fleet(&fields).await),
         "servers" => (backend_page.as_str(), session.change_servers(&fields).await),
         "rollback" => ("spec?", session.roll_back(&fields).await),
-        "rollout" => ("fleet?", session.lead_rollout(&fields).await),
+        "rollout" => ("fleet?", session.control_rollout(&fields).await),
         "confirm" => ("sources?", session.confirm(&fields).await),
         _ => return (StatusCode::NOT_FOUND, "unknown action").into_response(),
     };
-    session.fleet.look_again().await;
+    session.fleet.invalidate_snapshot().await;
     let id = session.notices.put(result.unwrap_or_else(Notice::from));
     Redirect::to(&format!("../{page}done={id}")).into_response()
 }
 
-fn lasting(fields: &Fields) -> Option<pbjson_types::Duration> {
+fn requested_duration(fields: &Fields) -> Option<pbjson_types::Duration> {
     let seconds = fields.text("for").parse().ok()?;
     Some(Duration::from_secs(seconds).into())
 }
@@ -56,59 +56,59 @@ fn revision(response: &v1::WriteOverrideResponse) -> Option<Revision> {
     response.revision.as_ref()?.revision.parse().ok()
 }
 
-fn changed_since(subject: &str) -> Refused {
-    Refused::from(format!(
+fn conflict_error(subject: &str) -> RequestError {
+    RequestError::from(format!(
         "another user has changed {subject} since this page loaded; the current state is shown below"
     ))
 }
 
-fn one(name: &str, value: &str) -> (String, String) {
+fn form_field(name: &str, value: &str) -> (String, String) {
     (name.to_owned(), value.to_owned())
 }
 
 /// Encodes an override's creation time for a form, which uses it to detect concurrent changes. Empty if there is no
 /// override.
-pub(crate) fn since(provenance: Option<&v1::Provenance>) -> String {
+pub(crate) fn override_version(provenance: Option<&v1::Provenance>) -> String {
     let since = provenance.and_then(|provenance| provenance.since.as_ref());
     since.map_or_else(String::new, |at| format!("{}.{}", at.seconds, at.nanos))
 }
 
 impl Session {
-    async fn drain_node(&self, fields: &Fields) -> Result<Notice, Refused> {
+    async fn drain_node(&self, fields: &Fields) -> Result<Notice, RequestError> {
         let node = fields.text("node");
         let request = v1::DrainNodeRequest {
             node_id: node.to_owned(),
-            lasting: lasting(fields),
+            lasting: requested_duration(fields),
             comment: fields.text("comment").to_owned(),
             ..Default::default()
         };
         let drain = |mut admin: v1::admin_client::AdminClient<_>| async move {
             admin.drain_node(request).await
         };
-        let min_revision = revision(&self.fleet.ask(drain).await?);
+        let min_revision = revision(&self.fleet.call(drain).await?);
         let message = format!("{node} is drained: it is removed from DNS, and its health endpoint reports the drain.");
-        let since = self.drained_since(node, min_revision).await.unwrap_or_default();
-        let undo_fields = vec![one("node", node), one("since", &since)];
-        Ok(Notice::done(message).with_undo("undrain-node", undo_fields))
+        let since = self.drain_version(node, min_revision).await.unwrap_or_default();
+        let undo_fields = vec![form_field("node", node), form_field("since", &since)];
+        Ok(Notice::success(message).with_undo("undrain-node", undo_fields))
     }
 
-    async fn drained_since(
+    async fn drain_version(
         &self,
         node: &str,
         min_revision: Option<Revision>,
-    ) -> Result<String, Refused> {
+    ) -> Result<String, RequestError> {
         let nodes = self.overrides(min_revision).await?.nodes;
         let drained = nodes.iter().find(|item| item.node_id == node);
-        Ok(since(
+        Ok(override_version(
             drained.and_then(|drained| drained.provenance.as_ref()),
         ))
     }
 
     /// Undrains a node, unless its drain has changed since the form was rendered.
-    async fn undrain_node(&self, fields: &Fields) -> Result<Notice, Refused> {
+    async fn undrain_node(&self, fields: &Fields) -> Result<Notice, RequestError> {
         let node = fields.text("node");
-        if self.drained_since(node, None).await? != fields.text("since") {
-            return Err(changed_since(node));
+        if self.drain_version(node, None).await? != fields.text("since") {
+            return Err(conflict_error(node));
         }
         let request = v1::UndrainNodeRequest {
             node_id: node.to_owned(),
@@ -118,11 +118,11 @@ impl Session {
         let undrain = |mut admin: v1::admin_client::AdminClient<_>| async move {
             admin.undrain_node(request).await
         };
-        self.fleet.ask(undrain).await?;
-        Ok(Notice::done(format!("{node} is back in service.")))
+        self.fleet.call(undrain).await?;
+        Ok(Notice::success(format!("{node} is back in service.")))
     }
 
-    async fn forget_node(&self, fields: &Fields) -> Result<Notice, Refused> {
+    async fn forget_node(&self, fields: &Fields) -> Result<Notice, RequestError> {
         let node = fields.text("node");
         let request = v1::ForgetNodeRequest {
             node_id: node.to_owned(),
@@ -132,13 +132,13 @@ impl Session {
         let forget = |mut admin: v1::admin_client::AdminClient<_>| async move {
             admin.forget_node(request).await
         };
-        self.fleet.ask(forget).await?;
-        Ok(Notice::done(format!(
+        self.fleet.call(forget).await?;
+        Ok(Notice::success(format!(
             "{node} was removed and no longer counts toward the quorum."
         )))
     }
 
-    async fn leave_fleet(&self, fields: &Fields) -> Result<Notice, Refused> {
+    async fn leave_fleet(&self, fields: &Fields) -> Result<Notice, RequestError> {
         let node = fields.text("node");
         let request = v1::LeaveFleetRequest {
             node_id: node.to_owned(),
@@ -148,8 +148,8 @@ impl Session {
         let leave = |mut admin: v1::admin_client::AdminClient<_>| async move {
             admin.leave_fleet(request).await
         };
-        self.fleet.ask(leave).await?;
-        Ok(Notice::done(format!(
+        self.fleet.call(leave).await?;
+        Ok(Notice::success(format!(
             "{node} has left the fleet. Its HAProxy keeps running, and its agent rejoins if restarted."
         )))
     }
@@ -158,48 +158,48 @@ impl Session {
     async fn overrides(
         &self,
         min_revision: Option<Revision>,
-    ) -> Result<v1::ListOverridesResponse, Refused> {
-        let mut polls = 0..LOOKS;
+    ) -> Result<v1::ListOverridesResponse, RequestError> {
+        let mut polls = 0..MAX_POLLS;
         loop {
             let list = |mut admin: v1::admin_client::AdminClient<_>| async move {
                 admin.list_overrides(v1::ListOverridesRequest {}).await
             };
-            let response = self.fleet.ask(list).await?;
+            let response = self.fleet.call(list).await?;
             let current = response.revision.as_ref();
             let current = current.and_then(|current| current.revision.parse().ok());
             if current >= min_revision || polls.next().is_none() {
                 return Ok(response);
             }
-            sleep(PAUSE).await;
+            sleep(POLL_INTERVAL).await;
         }
     }
 
     /// Returns the [`override_version`] of each of `servers`.
-    async fn asked_since(
+    async fn server_override_versions(
         &self,
         backend: &str,
         servers: &[&str],
         min_revision: Option<Revision>,
-    ) -> Result<Vec<String>, Refused> {
+    ) -> Result<Vec<String>, RequestError> {
         let overrides = self.overrides(min_revision).await?.servers;
         let versions = servers.iter().map(|server| {
             let mut candidates = overrides.iter();
             let entry = candidates.find(|item| item.backend == backend && item.server == *server);
-            since(entry.and_then(|entry| entry.provenance.as_ref()))
+            override_version(entry.and_then(|entry| entry.provenance.as_ref()))
         });
         Ok(versions.collect())
     }
 
     /// Changes the selected servers one at a time. If one change is rejected, the earlier ones remain. An undo form
     /// includes the versions of the overrides, and is rejected if they have changed since.
-    async fn change_servers(&self, fields: &Fields) -> Result<Notice, Refused> {
+    async fn change_servers(&self, fields: &Fields) -> Result<Notice, RequestError> {
         let backend = fields.text("backend");
         let servers: Vec<_> = fields
             .all("server")
             .flat_map(|names| names.split(','))
             .collect();
         if servers.is_empty() {
-            return Err(Refused::from(
+            return Err(RequestError::from(
                 "no server is selected; select at least one".to_owned(),
             ));
         }
@@ -209,58 +209,58 @@ impl Session {
             "maint" => Some(ServerState::Maint),
             "ready" => Some(ServerState::Ready),
             "weight" => None,
-            _ => return Err(Refused::from("select an action".to_owned())),
+            _ => return Err(RequestError::from("select an action".to_owned())),
         };
         let weight = fields.text("weight");
         let weight: Option<u32> = match (state, weight.parse()) {
             (None, Err(_)) => {
                 let message = format!("invalid weight {weight:?}; use 0 to 256");
-                return Err(Refused::from(message));
+                return Err(RequestError::from(message));
             }
             (_, weight) => weight.ok(),
         };
-        let previous_versions = self.asked_since(backend, &servers, None).await?;
+        let previous_versions = self.server_override_versions(backend, &servers, None).await?;
         let expected_versions: Vec<_> = fields.all("since").collect();
         if !expected_versions.is_empty() && expected_versions != previous_versions {
-            return Err(changed_since(&words::names(servers.iter().copied())));
+            return Err(conflict_error(&formatting::names(servers.iter().copied())));
         }
         let comment = fields.text("comment");
         let mut last_revision = None;
         for (index, server) in servers.iter().enumerate() {
-            let change = (state, weight, lasting(fields));
+            let change = (state, weight, requested_duration(fields));
             match self.change_server(backend, server, change, comment).await {
                 Ok(revision) => last_revision = revision,
                 Err(error) if index == 0 => return Err(error),
                 Err(error) => {
-                    let changed = words::names(servers.iter().copied().take(index));
-                    let message = format!("Changed {changed}, but not {server}: {}", error.words);
-                    return Ok(Notice::refused(message));
+                    let changed = formatting::names(servers.iter().copied().take(index));
+                    let message = format!("Changed {changed}, but not {server}: {}", error.message);
+                    return Ok(Notice::failure(message));
                 }
             }
         }
-        let names = words::names(servers.iter().copied());
+        let names = formatting::names(servers.iter().copied());
         let verb = if servers.len() == 1 { "is" } else { "are" };
         let message = match state {
             Some(ServerState::Drain) => format!("{names} {verb} drained on all load balancers."),
             Some(ServerState::Maint) => {
                 format!("{names} {verb} in maintenance on all load balancers.")
             }
-            Some(_) => return Ok(Notice::done(format!("{names} {verb} ready."))),
+            Some(_) => return Ok(Notice::success(format!("{names} {verb} ready."))),
             None => {
                 let weight = weight.unwrap_or_default();
-                return Ok(Notice::done(format!("{names}: weight {weight}.")));
+                return Ok(Notice::success(format!("{names}: weight {weight}.")));
             }
         };
         if previous_versions.iter().any(|since| !since.is_empty()) {
             // Undo sets servers to ready, which would not restore their earlier overrides.
-            return Ok(Notice::done(message));
+            return Ok(Notice::success(message));
         }
-        let mut undo_fields = vec![one("backend", backend), one("do", "ready")];
-        undo_fields.extend(servers.iter().map(|server| one("server", server)));
-        let new_versions = self.asked_since(backend, &servers, last_revision).await;
+        let mut undo_fields = vec![form_field("backend", backend), form_field("do", "ready")];
+        undo_fields.extend(servers.iter().map(|server| form_field("server", server)));
+        let new_versions = self.server_override_versions(backend, &servers, last_revision).await;
         let new_versions = new_versions.unwrap_or_default();
-        undo_fields.extend(new_versions.iter().map(|since| one("since", since)));
-        Ok(Notice::done(message).with_undo("servers", undo_fields))
+        undo_fields.extend(new_versions.iter().map(|since| form_field("since", since)));
+        Ok(Notice::success(message).with_undo("servers", undo_fields))
     }
 
     /// Sets a server's state, or its weight if `state` is `None`. Returns the new revision of the overrides.
@@ -274,7 +274,7 @@ impl Session {
             Option<pbjson_types::Duration>,
         ),
         comment: &str,
-    ) -> Result<Option<Revision>, Refused> {
+    ) -> Result<Option<Revision>, RequestError> {
         let [backend, server, comment] = [backend, server, comment].map(str::to_owned);
         let response = match state {
             Some(state) => {
@@ -289,7 +289,7 @@ impl Session {
                 let set = |mut admin: v1::admin_client::AdminClient<_>| async move {
                     admin.set_server_state(request).await
                 };
-                self.fleet.ask(set).await?
+                self.fleet.call(set).await?
             }
             None => {
                 let request = v1::SetServerWeightRequest {
@@ -303,13 +303,13 @@ impl Session {
                 let set = |mut admin: v1::admin_client::AdminClient<_>| async move {
                     admin.set_server_weight(request).await
                 };
-                self.fleet.ask(set).await?
+                self.fleet.call(set).await?
             }
         };
         Ok(revision(&response))
     }
 
-    async fn roll_back(&self, fields: &Fields) -> Result<Notice, Refused> {
+    async fn roll_back(&self, fields: &Fields) -> Result<Notice, RequestError> {
         let request = v1::RollbackSpecRequest {
             revision: fields.text("revision").to_owned(),
             expected_revision: fields.text("expect").to_owned(),
@@ -319,12 +319,12 @@ impl Session {
         let rollback = |mut admin: v1::admin_client::AdminClient<_>| async move {
             admin.rollback_spec(request).await
         };
-        let response = self.fleet.ask(rollback).await?;
+        let response = self.fleet.call(rollback).await?;
         let message = format!("Rolled back to {}.", fields.text("revision"));
-        Ok(of_spec(response, &message))
+        Ok(spec_notice(response, &message))
     }
 
-    async fn confirm(&self, fields: &Fields) -> Result<Notice, Refused> {
+    async fn confirm(&self, fields: &Fields) -> Result<Notice, RequestError> {
         let backend = fields.text("backend");
         let expected = fields.text("going").split(',').map(str::to_owned);
         let request = v1::ConfirmEndpointsRequest {
@@ -334,18 +334,18 @@ impl Session {
         let confirm = |mut admin: v1::admin_client::AdminClient<_>| async move {
             admin.confirm_endpoints(request).await
         };
-        let response = self.fleet.ask(confirm).await?;
-        let removed = words::names(response.gone.iter().map(String::as_str));
-        Ok(Notice::done(format!("Removed {removed} from {backend}.")))
+        let response = self.fleet.call(confirm).await?;
+        let removed = formatting::names(response.gone.iter().map(String::as_str));
+        Ok(Notice::success(format!("Removed {removed} from {backend}.")))
     }
 }
 
 /// Builds the notice for a spec write, which may have started a rollout.
-pub(crate) fn of_spec(response: v1::WriteSpecResponse, message: &str) -> Notice {
-    let warnings = told(&response.warnings);
+pub(crate) fn spec_notice(response: v1::WriteSpecResponse, message: &str) -> Notice {
+    let warnings = format_warnings(&response.warnings);
     if let Some(rollout) = &response.rollout {
-        let canaries = running(rollout);
-        return Notice::done(format!(
+        let canaries = canaries_run(rollout);
+        return Notice::success(format!(
             "{canaries} the new spec first, and the other nodes follow.{warnings}"
         ));
     }
@@ -354,14 +354,14 @@ pub(crate) fn of_spec(response: v1::WriteSpecResponse, message: &str) -> Notice 
         false => format!("{message}{warnings}"),
     };
     Notice {
-        words: message,
+        message,
         revision: Some(response.revision.unwrap_or_default().revision),
         ..Notice::default()
     }
 }
 
 /// Formats warnings as sentences to append to a notice.
-pub(crate) fn told(warnings: &[v1::Finding]) -> String {
+pub(crate) fn format_warnings(warnings: &[v1::Finding]) -> String {
     let sentences = warnings.iter().map(|warning| match warning.path.as_str() {
         "" => format!(" {}.", warning.message),
         path => format!(" {path}: {}.", warning.message),
@@ -370,8 +370,8 @@ pub(crate) fn told(warnings: &[v1::Finding]) -> String {
 }
 
 /// Returns the canaries as the start of a sentence: `lb1 runs` or `lb1, lb2 run`.
-pub(crate) fn running(rollout: &v1::Rollout) -> String {
-    let names = words::names(rollout.nodes.iter().map(|node| node.node_id.as_str()));
+pub(crate) fn canaries_run(rollout: &v1::Rollout) -> String {
+    let names = formatting::names(rollout.nodes.iter().map(|node| node.node_id.as_str()));
     let verb = if rollout.nodes.len() == 1 {
         "runs"
     } else {

@@ -5,7 +5,7 @@
 pub(crate) struct Fields(Vec<(String, String)>);
 
 impl Fields {
-    pub(crate) fn read(text: &[u8]) -> Self {
+    pub(crate) fn parse(text: &[u8]) -> Self {
         Self(form_urlencoded::parse(text).into_owned().collect())
     }
 
@@ -23,6 +23,6 @@ impl Fields {
 }
 
 /// Encodes `text` for use as a query parameter value.
-pub(crate) fn encoded(text: &str) -> String {
+pub(crate) fn url_encode(text: &str) -> String {
     form_urlencoded::byte_serialize(text.as_bytes()).collect()
 }

@@ -1,8 +1,8 @@
 //! The web dashboard: server-rendered pages that show and change the fleet through the same gRPC calls as the CLI, with
 //! the signed-in user's permissions.
 //!
-//! Both `hafleet dashboard` and the agent's HTTP listener serve [`router`]. Each implements [`Host`], which maps login
-//! links and client certificates to a [`Session`], and [`Connect`], which connects a session to an agent.
+//! Both `hafleet dashboard` and the agent's HTTP listener serve [`router`]. Each implements [`SessionProvider`], which maps login
+//! links and client certificates to a [`Session`], and [`Connector`], which connects a session to an agent.
 //!
 //! - `auth` and `browser_session` sign browsers in and reject cross-site requests.
 //! - `client` calls the agents and caches the fleet's state.
@@ -12,17 +12,17 @@
 //! - `completion` suggests fields and values in the spec editor.
 
 mod change;
-mod door;
+mod auth;
 mod fields;
-mod fits;
-mod fleet;
+mod completion;
+mod client;
 mod live;
 mod notice;
 mod page;
 mod pages;
 mod session;
-mod visit;
-mod words;
+mod browser_session;
+mod formatting;
 
 use std::sync::Arc;
 
@@ -34,24 +34,24 @@ use axum::routing::{get, post};
 use http::{StatusCode, header};
 use tower::Layer as _;
 
-pub use door::{Door, Host, link, new_secret};
-pub use fleet::Cache;
-pub use session::{Connect, Connection, Person, Session, connection};
+pub use auth::{Authenticator, SessionProvider, login_path, new_secret};
+pub use client::Cache;
+pub use session::{Connector, Connection, DashboardUser, Session, connection};
 
 use fields::Fields;
-use page::{Tab, frame};
-use visit::Visit;
+use page::{Tab, layout};
+use browser_session::BrowserSession;
 
 /// Returns the dashboard's routes, protected by `authenticator`.
-pub fn router(authenticator: Arc<Door>) -> Router {
+pub fn router(authenticator: Arc<Authenticator>) -> Router {
     let pages = Router::new()
         .route("/", get(|| async { Redirect::to("fleet") }))
         .route("/{tab}", get(show))
-        .route("/live/{tab}", get(live::follow))
-        .route("/spec", get(show_spec).post(pages::spec::write))
+        .route("/live/{tab}", get(live::stream_updates))
+        .route("/spec", get(show_spec).post(pages::spec::submit))
         .route("/spec/check", post(pages::spec::check))
-        .route("/spec/fits", post(fits::list))
-        .route("/do/{action}", post(change::carry_out))
+        .route("/spec/fits", post(completion::list))
+        .route("/do/{action}", post(change::handle_action))
         .route(
             "/style.css",
             get(|| async { asset("text/css", include_str!("../assets/style.css")) }),
@@ -64,7 +64,7 @@ pub fn router(authenticator: Arc<Door>) -> Router {
             "/door.js",
             get(|| async { asset("text/javascript", include_str!("../assets/door.js")) }),
         );
-    Router::new().fallback_service(from_fn_with_state(authenticator, door::guard).layer(pages))
+    Router::new().fallback_service(from_fn_with_state(authenticator, auth::guard).layer(pages))
 }
 
 fn asset(content_type: &'static str, text: &'static str) -> Response {
@@ -76,25 +76,25 @@ fn asset(content_type: &'static str, text: &'static str) -> Response {
 }
 
 /// Serves `GET /spec`, which needs its own route because that path also accepts `POST`.
-async fn show_spec(browser: Extension<Arc<Visit>>, query: RawQuery) -> Response {
+async fn show_spec(browser: Extension<Arc<BrowserSession>>, query: RawQuery) -> Response {
     show(browser, Path("spec".to_owned()), query).await
 }
 
 async fn show(
-    Extension(browser): Extension<Arc<Visit>>,
+    Extension(browser): Extension<Arc<BrowserSession>>,
     Path(tab): Path<String>,
     RawQuery(query): RawQuery,
 ) -> Response {
-    let Some(tab) = Tab::read(&tab) else {
+    let Some(tab) = Tab::from_path(&tab) else {
         return (StatusCode::NOT_FOUND, "page not found").into_response();
     };
-    let query = Fields::read(query.unwrap_or_default().as_bytes());
+    let query = Fields::parse(query.unwrap_or_default().as_bytes());
     if tab == Tab::Backends
-        && let Ok(snapshot) = browser.session.fleet.seen().await
-        && let Some(location) = pages::backends::lead_on(&snapshot, &query)
+        && let Ok(snapshot) = browser.session.fleet.snapshot().await
+        && let Some(location) = pages::backends::redirect_target(&snapshot, &query)
     {
         return Redirect::to(&location).into_response();
     }
     let page = browser.session.page(tab, &query).await;
-    Html(frame(&browser, tab, page)).into_response()
+    Html(layout(&browser, tab, page)).into_response()
 }

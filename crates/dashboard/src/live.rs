@@ -14,95 +14,95 @@ use serde_json::json;
 use tokio::time::sleep;
 
 use crate::fields::Fields;
-use crate::fleet::{Refused, Seen};
-use crate::page::{Tab, unanswered};
-use crate::visit::Visit;
+use crate::client::{RequestError, Snapshot};
+use crate::page::{Tab, unavailable_message};
+use crate::browser_session::BrowserSession;
 
-const PAUSE: Duration = Duration::from_secs(2);
+const POLL_INTERVAL: Duration = Duration::from_secs(2);
 
 /// The state of one browser's event stream.
-struct Follower {
-    visit: Arc<Visit>,
+struct PageStream {
+    browser: Arc<BrowserSession>,
     tab: Tab,
     query: Fields,
     /// The HTML last sent for each element ID.
     sent: BTreeMap<String, String>,
-    ready: VecDeque<Event>,
+    pending: VecDeque<Event>,
     is_first: bool,
     /// The snapshot from which the parts were last rendered.
-    of: Option<Arc<Seen>>,
+    last_snapshot: Option<Arc<Snapshot>>,
 }
 
 /// Streams the live parts of the page `tab`. All parts are sent first, because a browser that was suspended may have
 /// stale ones. After that, only changed parts are sent.
-pub(crate) async fn follow(
-    Extension(browser): Extension<Arc<Visit>>,
+pub(crate) async fn stream_updates(
+    Extension(browser): Extension<Arc<BrowserSession>>,
     Path(tab): Path<String>,
     RawQuery(query): RawQuery,
 ) -> Response {
-    let Some(tab) = Tab::read(&tab) else {
+    let Some(tab) = Tab::from_path(&tab) else {
         return StatusCode::NOT_FOUND.into_response();
     };
-    let state = Follower {
-        visit: browser,
+    let state = PageStream {
+        browser,
         tab,
-        query: Fields::read(query.unwrap_or_default().as_bytes()),
+        query: Fields::parse(query.unwrap_or_default().as_bytes()),
         sent: BTreeMap::new(),
-        ready: VecDeque::new(),
+        pending: VecDeque::new(),
         is_first: true,
-        of: None,
+        last_snapshot: None,
     };
     let events = stream::unfold(state, |mut state| async move {
-        while state.ready.is_empty() {
+        while state.pending.is_empty() {
             if !std::mem::take(&mut state.is_first) {
-                sleep(PAUSE).await;
+                sleep(POLL_INTERVAL).await;
             }
-            if !state.visit.goes_on() {
+            if !state.browser.is_active() {
                 // The browser reconnects once and is then rejected.
                 return None;
             }
-            state.look().await;
+            state.refresh().await;
         }
-        let event = state.ready.pop_front()?;
+        let event = state.pending.pop_front()?;
         Some((Ok::<_, Infallible>(event), state))
     });
     Sse::new(events).into_response()
 }
 
-impl Follower {
-    fn away(&mut self, error: &Refused) {
+impl PageStream {
+    fn send_error(&mut self, error: &RequestError) {
         // Render the page again once an agent responds, because the displayed data is stale by then.
-        self.of = None;
-        let message = serde_json::Value::from(unanswered(error)).to_string();
-        self.ready
+        self.last_snapshot = None;
+        let message = serde_json::Value::from(unavailable_message(error)).to_string();
+        self.pending
             .push_back(Event::default().event("away").data(message));
     }
 
-    async fn look(&mut self) {
+    async fn refresh(&mut self) {
         let event = |name: &str, data: serde_json::Value| {
             Event::default().event(name).data(data.to_string())
         };
-        let snapshot = match self.visit.session.fleet.seen().await {
+        let snapshot = match self.browser.session.fleet.snapshot().await {
             Ok(snapshot) => snapshot,
-            Err(error) => return self.away(&error),
+            Err(error) => return self.send_error(&error),
         };
-        let is_unchanged = self.of.as_ref().is_some_and(|last| Arc::ptr_eq(last, &snapshot));
-        self.of = Some(snapshot);
+        let is_unchanged = self.last_snapshot.as_ref().is_some_and(|last| Arc::ptr_eq(last, &snapshot));
+        self.last_snapshot = Some(snapshot);
         // The audit page is not refreshed, because each read of the audit log adds an entry to it.
         if is_unchanged || self.tab == Tab::Audit {
-            self.ready.push_back(event("seen", json!(true)));
+            self.pending.push_back(event("seen", json!(true)));
             return;
         }
-        let page = match self.visit.session.page(self.tab, &self.query).await {
+        let page = match self.browser.session.page(self.tab, &self.query).await {
             Ok(page) => page,
-            Err(error) => return self.away(&error),
+            Err(error) => return self.send_error(&error),
         };
         for (id, html) in page.parts.0 {
             if self.sent.get(&id) != Some(&html) {
-                self.ready.push_back(event("part", json!([id, html])));
+                self.pending.push_back(event("part", json!([id, html])));
                 self.sent.insert(id, html);
             }
         }
-        self.ready.push_back(event("seen", json!(true)));
+        self.pending.push_back(event("seen", json!(true)));
     }
 }

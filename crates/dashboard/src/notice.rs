@@ -6,7 +6,7 @@ use hafleet_api::v1::{self, node_status::Liveness};
 use maud::{Markup, html};
 use parking_lot::Mutex;
 
-use crate::fleet::{Refused, Seen};
+use crate::client::{RequestError, Snapshot};
 
 /// Maximum number of notices stored per session.
 const MAX_NOTICES: usize = 100;
@@ -14,8 +14,8 @@ const MAX_NOTICES: usize = 100;
 /// The result of a change.
 #[derive(Debug, Clone, Default)]
 pub(crate) struct Notice {
-    pub(crate) is_refused: bool,
-    pub(crate) words: String,
+    pub(crate) is_error: bool,
+    pub(crate) message: String,
     /// The new spec revision, whose progress across the nodes is shown.
     pub(crate) revision: Option<String>,
     /// The action and form fields that undo the change.
@@ -23,18 +23,18 @@ pub(crate) struct Notice {
 }
 
 impl Notice {
-    pub(crate) fn done(message: impl Into<String>) -> Self {
+    pub(crate) fn success(message: impl Into<String>) -> Self {
         Self {
-            words: message.into(),
+            message: message.into(),
             ..Self::default()
         }
     }
 
     /// Creates the notice for a change that failed entirely or in part.
-    pub(crate) fn refused(message: impl Into<String>) -> Self {
+    pub(crate) fn failure(message: impl Into<String>) -> Self {
         Self {
-            is_refused: true,
-            ..Self::done(message)
+            is_error: true,
+            ..Self::success(message)
         }
     }
 
@@ -46,12 +46,12 @@ impl Notice {
     }
 }
 
-impl From<Refused> for Notice {
-    fn from(error: Refused) -> Self {
-        let diagnostics = error.findings.iter().map(ToString::to_string);
-        let message = [error.words].into_iter().chain(diagnostics);
+impl From<RequestError> for Notice {
+    fn from(error: RequestError) -> Self {
+        let diagnostics = error.diagnostics.iter().map(ToString::to_string);
+        let message = [error.message].into_iter().chain(diagnostics);
         let message = message.collect::<Vec<_>>().join("; ");
-        Self::refused(format!("Nothing was changed: {message}"))
+        Self::failure(format!("Nothing was changed: {message}"))
     }
 }
 
@@ -79,7 +79,7 @@ impl Notices {
 }
 
 /// Renders a notice. For a new spec, it includes how many nodes run that revision.
-pub(crate) fn shown(notice: &Notice, snapshot: &Seen) -> Markup {
+pub(crate) fn render(notice: &Notice, snapshot: &Snapshot) -> Markup {
     let progress = notice.revision.as_ref().map(|revision| {
         let nodes = snapshot.status.nodes.iter().filter(|node| !node.witness);
         let live: Vec<_> = nodes
@@ -102,9 +102,9 @@ pub(crate) fn shown(notice: &Notice, snapshot: &Seen) -> Markup {
         )
     });
     html! {
-        div.notice.is-warn[notice.is_refused] #notice role="status" {
+        div.notice.is-warn[notice.is_error] #notice role="status" {
             p {
-                (notice.words) (progress.unwrap_or_default())
+                (notice.message) (progress.unwrap_or_default())
             }
             @if let Some((action, fields)) = &notice.undo {
                 form method="post" action={ "do/" (action) } {

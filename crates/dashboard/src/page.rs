@@ -7,9 +7,9 @@ use hafleet_identity::Role;
 use maud::{DOCTYPE, Markup, html};
 
 use crate::fields::Fields;
-use crate::fleet::{Refused, Seen};
-use crate::visit::Visit;
-use crate::{Person, Session, notice, pages};
+use crate::client::{RequestError, Snapshot};
+use crate::browser_session::BrowserSession;
+use crate::{DashboardUser, Session, notice, pages};
 
 /// A page in the navigation bar.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -38,7 +38,7 @@ impl Tab {
         (Self::Audit, "audit", "Audit"),
     ];
 
-    pub(crate) fn read(path: &str) -> Option<Self> {
+    pub(crate) fn from_path(path: &str) -> Option<Self> {
         let mut tabs = Self::ALL.into_iter();
         tabs.find(|(_, tab_path, _)| *tab_path == path)
             .map(|(tab, ..)| tab)
@@ -47,12 +47,12 @@ impl Tab {
 
 /// The HTML of a page's live-updated elements, keyed by element ID.
 #[derive(Debug, Default)]
-pub(crate) struct Parts(pub(crate) BTreeMap<String, String>);
+pub(crate) struct LiveParts(pub(crate) BTreeMap<String, String>);
 
-impl Parts {
+impl LiveParts {
     /// Registers `part`, whose element ID must be `id`, for live updates, and returns it.
     pub(crate) fn live(&mut self, id: &str, part: Markup) -> Markup {
-        self.0.insert(id.to_owned(), inert(&part.0));
+        self.0.insert(id.to_owned(), escape_control_chars(&part.0));
         part
     }
 }
@@ -61,33 +61,33 @@ impl Parts {
 pub(crate) struct Page {
     pub(crate) title: String,
     pub(crate) body: Markup,
-    pub(crate) parts: Parts,
+    pub(crate) parts: LiveParts,
 }
 
 /// The inputs for rendering a page.
-pub(crate) struct View<'a> {
+pub(crate) struct PageContext<'a> {
     pub(crate) session: &'a Session,
-    pub(crate) seen: &'a Seen,
+    pub(crate) snapshot: &'a Snapshot,
     pub(crate) query: &'a Fields,
 }
 
-impl View<'_> {
+impl PageContext<'_> {
     /// Returns whether the user has at least `role`, which determines the controls to show.
-    pub(crate) fn may(&self, role: Role) -> bool {
-        self.session.person.role >= role
+    pub(crate) fn has_role(&self, role: Role) -> bool {
+        self.session.user.role >= role
     }
 }
 
 impl Session {
     /// Renders the current content of `tab`. Fails if no agent responds.
-    pub(crate) async fn page(&self, tab: Tab, query: &Fields) -> Result<Page, Refused> {
-        let snapshot = self.fleet.seen().await?;
-        let context = View {
+    pub(crate) async fn page(&self, tab: Tab, query: &Fields) -> Result<Page, RequestError> {
+        let snapshot = self.fleet.snapshot().await?;
+        let context = PageContext {
             session: self,
-            seen: &snapshot,
+            snapshot: &snapshot,
             query,
         };
-        let mut parts = Parts::default();
+        let mut parts = LiveParts::default();
         let (title, content) = match tab {
             Tab::Fleet => pages::fleet::page(&context, &mut parts).await?,
             Tab::Backends => pages::backends::page(&context, &mut parts).await?,
@@ -105,20 +105,20 @@ impl Session {
     /// Adds the notice, the timestamp and the document title to `content`.
     pub(crate) fn assemble(
         &self,
-        context: &View<'_>,
-        mut parts: Parts,
+        context: &PageContext<'_>,
+        mut parts: LiveParts,
         title: &str,
         content: &Markup,
     ) -> Page {
         let notice_id = context.query.text("done").parse().ok();
         let notice = notice_id.and_then(|id| self.notices.get(id));
-        let critical = critical(context.seen);
+        let critical = critical_count(context.snapshot);
         let badge = if critical > 0 {
             format!("▼{critical} ")
         } else {
             String::new()
         };
-        let status = &context.seen.status;
+        let status = &context.snapshot.status;
         let time = status.at.as_ref().map(|at| at.seconds);
         let time = time.and_then(|at| jiff::Timestamp::from_second(at).ok());
         let time = time.unwrap_or_default().strftime("%H:%M:%S").to_string();
@@ -129,7 +129,7 @@ impl Session {
             },
         );
         let body = html! {
-            @if let Some(notice) = notice { (parts.live("notice", notice::shown(&notice, context.seen))) }
+            @if let Some(notice) = notice { (parts.live("notice", notice::render(&notice, context.snapshot))) }
             (content)
         };
         Page {
@@ -141,7 +141,7 @@ impl Session {
 }
 
 /// Counts the critical problems, which are those that affect clients.
-fn critical(snapshot: &Seen) -> usize {
+fn critical_count(snapshot: &Snapshot) -> usize {
     let problems = snapshot.status.problems.iter();
     problems
         .filter(|problem| problem.level() == Level::Critical)
@@ -149,22 +149,22 @@ fn critical(snapshot: &Seen) -> usize {
 }
 
 /// Returns the message that replaces a page that could not be rendered.
-pub(crate) fn unanswered(error: &Refused) -> String {
-    format!("Unavailable: {}", error.words)
+pub(crate) fn unavailable_message(error: &RequestError) -> String {
+    format!("Unavailable: {}", error.message)
 }
 
 /// Renders the complete document for `page`, or an error banner if it failed.
-pub(crate) fn frame(browser: &Visit, tab: Tab, page: Result<Page, Refused>) -> String {
+pub(crate) fn layout(browser: &BrowserSession, tab: Tab, page: Result<Page, RequestError>) -> String {
     let (title, body, parts, error_message) = match page {
         Ok(page) => (page.title, page.body, page.parts, None),
         Err(error) => (
             "Unavailable · hafleet".to_owned(),
             html! {},
-            Parts::default(),
-            Some(unanswered(&error)),
+            LiveParts::default(),
+            Some(unavailable_message(&error)),
         ),
     };
-    let Person { fleet, name, role } = &browser.session.person;
+    let DashboardUser { fleet, name, role } = &browser.session.user;
     let timestamp = parts.0.get("seen").cloned().map(maud::PreEscaped);
     let body = html! {
         a.skip href="#main" { "Skip to content" }
@@ -177,13 +177,13 @@ pub(crate) fn frame(browser: &Visit, tab: Tab, page: Result<Page, Refused>) -> S
             }
             @match timestamp { Some(timestamp) => (timestamp), None => p.seen #seen { "no data" } }
             p.who { (name) " (" (role.as_str()) ")" }
-            @if browser.can_end() {
+            @if browser.can_sign_out() {
                 form method="post" action="sign-out" { button.plain { "Sign out" } }
             }
         }
         main #main {
             div.notice.is-bad #away role="alert" hidden[error_message.is_none()] {
-                p #silence hidden[error_message.is_some()] { (with_commands(browser.silence)) }
+                p #silence hidden[error_message.is_some()] { (with_commands(browser.offline_message)) }
                 p #unanswered hidden[error_message.is_none()] { (error_message.as_deref().unwrap_or_default()) }
                 @if error_message.is_some() { a.button href="" { "Retry" } }
             }
@@ -217,18 +217,18 @@ pub(crate) fn document(title: &str, root: &str, script: &str, body: &Markup) -> 
             body { (body) }
         }
     };
-    inert(&page.0)
+    escape_control_chars(&page.0)
 }
 
 /// Escapes the control characters that maud lets through. They are harmless in a browser, but not when `curl` prints a page.
-fn inert(html: &str) -> String {
-    hafleet_kit::words::visible(html, &['\n', '\r', '\t']).into_owned()
+fn escape_control_chars(html: &str) -> String {
+    hafleet_kit::display::escape_control(html, &['\n', '\r', '\t']).into_owned()
 }
 
 /// Renders a page's confirmation dialogs. They are live-updated with their subjects, except while one is open.
 pub(crate) fn dialogs<'q>(
-    parts: &mut Parts,
-    confirmations: impl IntoIterator<Item = &'q Question>,
+    parts: &mut LiveParts,
+    confirmations: impl IntoIterator<Item = &'q Confirmation>,
 ) -> Markup {
     let dialogs = html! {
         div #questions { @for confirmation in confirmations { (confirmation.dialog()) } }
@@ -237,11 +237,11 @@ pub(crate) fn dialogs<'q>(
 }
 
 /// A confirmation dialog for an action, and the button that opens it.
-pub(crate) struct Question {
+pub(crate) struct Confirmation {
     /// The dialog's element ID.
     pub(crate) id: String,
     /// The label of both the opening button and the submit button.
-    pub(crate) word: String,
+    pub(crate) label: String,
     /// The action in the form's URL, `do/{action}`.
     pub(crate) action: &'static str,
     /// The form's hidden fields.
@@ -249,12 +249,12 @@ pub(crate) struct Question {
     /// A description of the action's consequences.
     pub(crate) effect: Markup,
     /// Whether the dialog offers a duration.
-    pub(crate) lasts: bool,
+    pub(crate) has_duration: bool,
 }
 
-impl Question {
+impl Confirmation {
     pub(crate) fn button(&self) -> Markup {
-        html! { button.plain type="button" popovertarget=(self.id) { (self.word) "…" } }
+        html! { button.plain type="button" popovertarget=(self.id) { (self.label) "…" } }
     }
 
     pub(crate) fn dialog(&self) -> Markup {
@@ -262,13 +262,13 @@ impl Question {
         html! {
             dialog.ask id=(self.id) popover aria-labelledby=(title) {
                 form method="post" action={ "do/" (self.action) } {
-                    h2 id=(title) { (self.word) }
+                    h2 id=(title) { (self.label) }
                     p { (self.effect) }
                     @for (name, value) in &self.fields { input type="hidden" name=(name) value=(value); }
-                    @if self.lasts { (lasting()) }
+                    @if self.has_duration { (duration_select()) }
                     label { "Comment " input name="comment" placeholder="Reason (visible to other users)" autofocus; }
                     p.steps {
-                        button.do { (self.word) }
+                        button.do { (self.label) }
                         " "
                         button type="button" popovertarget=(self.id) popovertargetaction="hide" { "Cancel" }
                     }
@@ -279,7 +279,7 @@ impl Question {
 }
 
 /// Renders the selector for the duration of an override.
-pub(crate) fn lasting() -> Markup {
+pub(crate) fn duration_select() -> Markup {
     html! {
         label { "Duration "
             select name="for" {
@@ -299,7 +299,7 @@ mod tests {
     #[test]
     fn escape_sequences_do_not_reach_the_html() {
         let comment = html! { p id="comment" { "\u{1b}[2Jhello" } };
-        let mut parts = Parts::default();
+        let mut parts = LiveParts::default();
         let page = document("title", "", "", &parts.live("comment", comment));
         for html in [&page, &parts.0["comment"]] {
             assert!(html.contains("\\u001b[2Jhello"), "{html:?}");

@@ -11,7 +11,7 @@ use tonic::codegen::StdError;
 use tower::util::BoxCloneSyncService;
 use tower::{Service, ServiceExt as _};
 
-use crate::fleet::{Cache, Fleet};
+use crate::client::{Cache, FleetClient};
 use crate::notice::Notices;
 
 /// A gRPC channel to an agent, either remote or in-process.
@@ -30,7 +30,7 @@ where
 
 /// Connects to the fleet on behalf of one user.
 #[async_trait]
-pub trait Connect: Send + Sync + 'static {
+pub trait Connector: Send + Sync + 'static {
     /// Connects to any reachable agent.
     ///
     /// # Errors
@@ -38,19 +38,19 @@ pub trait Connect: Send + Sync + 'static {
     async fn connect(&self) -> Result<Connection, String>;
 
     /// Returns whether responses to this user go into a [`Cache`] that other users share.
-    fn is_for_all(&self) -> bool {
+    fn is_cache_shared(&self) -> bool {
         false
     }
 
     /// Returns the reason that the user has lost access, such as a revoked certificate.
-    fn ended(&self) -> Option<String> {
+    fn denial_reason(&self) -> Option<String> {
         None
     }
 }
 
 /// The user on whose behalf the dashboard makes calls.
 #[derive(Debug, Clone)]
-pub struct Person {
+pub struct DashboardUser {
     /// The name of the user's fleet.
     pub fleet: String,
     pub name: String,
@@ -58,10 +58,10 @@ pub struct Person {
     pub role: Role,
 }
 
-impl Person {
+impl DashboardUser {
     /// Returns the user that `identity` describes, or `None` if it describes a node.
-    pub fn of(identity: &Identity) -> Option<Self> {
-        let Principal::Person { name, role } = &identity.principal else {
+    pub fn from_identity(identity: &Identity) -> Option<Self> {
+        let Principal::User { name, role } = &identity.principal else {
             return None;
         };
         Some(Self {
@@ -74,17 +74,17 @@ impl Person {
 
 /// One user's dashboard state, shared by all of that user's browsers.
 pub struct Session {
-    pub(crate) person: Person,
-    pub(crate) fleet: Fleet,
+    pub(crate) user: DashboardUser,
+    pub(crate) fleet: FleetClient,
     pub(crate) notices: Notices,
 }
 
 impl Session {
     /// Creates a session. Sessions that share `cache` also share the queries for data that every role may read.
-    pub fn new(user: Person, connector: Arc<dyn Connect>, cache: Arc<Cache>) -> Arc<Self> {
+    pub fn new(user: DashboardUser, connector: Arc<dyn Connector>, cache: Arc<Cache>) -> Arc<Self> {
         Arc::new(Self {
-            person: user,
-            fleet: Fleet::new(connector, cache),
+            user,
+            fleet: FleetClient::new(connector, cache),
             notices: Notices::default(),
         })
     }

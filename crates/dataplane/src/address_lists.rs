@@ -13,7 +13,7 @@ use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
 use hafleet_kit::file;
-use hafleet_model::report::MachineTrouble;
+use hafleet_model::report::NodeCondition;
 use hafleet_model::spec::{NetworkList, SpecFile};
 use hafleet_model::{Digest, Spec};
 use parking_lot::Mutex;
@@ -22,9 +22,9 @@ use tokio::time::Instant;
 use crate::lockout::LockoutGuard;
 
 /// A file that was modified more recently than this may still be being written.
-const SETTLED: Duration = Duration::from_secs(2);
+const SETTLE_TIME: Duration = Duration::from_secs(2);
 /// How long a rejected update is reported unless it is retried. Feeds are polled at least daily.
-const REMEMBERED: Duration = Duration::from_secs(25 * 3_600);
+const REJECTION_TTL: Duration = Duration::from_secs(25 * 3_600);
 
 /// The converted content of each list that a spec references by a local path.
 pub(crate) type Lists = BTreeMap<ListFile, Arc<str>>;
@@ -62,42 +62,42 @@ pub struct ListsCache {
 
 #[derive(Default)]
 struct State {
-    files: BTreeMap<ListFile, Followed>,
+    tracked: BTreeMap<ListFile, TrackedList>,
     /// Rejected updates of lists in the spec's `files`, by file name.
-    refused: BTreeMap<String, Refused>,
+    rejected: BTreeMap<String, RejectedUpdate>,
 }
 
 /// A rejected update of a list in the spec's `files`.
-struct Refused {
-    at: Instant,
-    why: String,
+struct RejectedUpdate {
+    rejected_at: Instant,
+    reason: String,
     /// The content that remained in effect. The rejection is obsolete once the spec has different content.
     text: Arc<str>,
 }
 
 /// The state of one local list file.
 #[derive(Default)]
-struct Followed {
+struct TrackedList {
     /// The converted content for HAProxy, or `None` until a version has been accepted.
     text: Option<Arc<str>>,
     /// The digest of the file, while it is unchanged since an agent before 0.4.0 read it differently.
     read_by_old_agent: Option<Digest>,
     /// The file's fingerprint at the last read, or the error from that attempt.
-    seen: Option<Result<Mark, String>>,
+    last_read: Option<Result<FileFingerprint, String>>,
     /// Whether `text` has been written to disk.
-    is_kept: bool,
+    is_persisted: bool,
     /// Whether an operator has approved the file even though it has shrunk.
     is_approved: bool,
     /// Whether an operator has also approved the lockout entries, with `node reload --force-lists`.
     is_forced: bool,
     /// The reason why the latest version is held back.
-    held: Option<String>,
+    hold_reason: Option<String>,
     /// A description of the invalid, skipped or dangerous lines.
-    faults: Option<String>,
+    line_errors: Option<String>,
 }
 
 /// A file's modification time (seconds and nanoseconds), size and inode, used to detect changes.
-type Mark = (i64, i64, u64, u64);
+type FileFingerprint = (i64, i64, u64, u64);
 
 impl ListsCache {
     /// Creates a cache that persists its copies under `data_dir`, where it also finds those of earlier runs.
@@ -121,9 +121,9 @@ impl ListsCache {
     /// reports the error.
     pub(crate) fn current(&self, spec: &Spec) -> Lists {
         let mut state = self.state.lock();
-        let lists = files_of(spec).into_iter().filter_map(|list| {
-            let file = state.files.entry(list.clone());
-            let file = file.or_insert_with(|| Followed::kept(&self.copy(&list)));
+        let lists = referenced_lists(spec).into_iter().filter_map(|list| {
+            let file = state.tracked.entry(list.clone());
+            let file = file.or_insert_with(|| TrackedList::load(&self.copy_path(&list)));
             file.refresh(&list, &*self.guard);
             Some((list, file.text.clone()?))
         });
@@ -131,7 +131,7 @@ impl ListsCache {
     }
 
     /// Replaces the paths of lists in `spec` with converted copies in its `files`.
-    pub(crate) fn bring(&self, spec: &mut Spec) {
+    pub(crate) fn embed_in(&self, spec: &mut Spec) {
         for (list, text) in self.current(spec) {
             let name = list.name();
             for access in spec.frontends.iter_mut().flat_map(|frontend| &mut frontend.access) {
@@ -148,23 +148,23 @@ impl ListsCache {
     }
 
     /// Persists the lists of `spec` for the next start and deletes all other copies. Called once HAProxy runs `spec`.
-    pub fn keep(&self, spec: &Spec) {
-        let referenced = files_of(spec);
+    pub fn persist(&self, spec: &Spec) {
+        let referenced = referenced_lists(spec);
         let mut state = self.state.lock();
-        state.files.retain(|list, _| referenced.contains(list));
-        for (list, tracked) in &mut state.files {
-            let Some(text) = tracked.text.as_ref().filter(|_| !tracked.is_kept) else {
+        state.tracked.retain(|list, _| referenced.contains(list));
+        for (list, tracked) in &mut state.tracked {
+            let Some(text) = tracked.text.as_ref().filter(|_| !tracked.is_persisted) else {
                 continue;
             };
-            let result = file::make_directory(&self.dir)
-                .and_then(|()| file::write(&self.copy(list), text.as_bytes(), file::PRIVATE));
+            let result = file::create_dir_all(&self.dir)
+                .and_then(|()| file::write(&self.copy_path(list), text.as_bytes(), file::PRIVATE));
             if let Err(error) = result {
                 tracing::warn!(path = list.path, %error, "cannot save a copy of the address list; after a restart, the file will be used \
                      without comparison to this version");
             }
-            tracked.is_kept = true;
+            tracked.is_persisted = true;
         }
-        let copies: BTreeSet<_> = referenced.iter().map(|list| self.copy(list)).collect();
+        let copies: BTreeSet<_> = referenced.iter().map(|list| self.copy_path(list)).collect();
         let entries = fs::read_dir(&self.dir).into_iter().flatten().flatten();
         let paths = entries.map(|entry| entry.path());
         for path in paths.filter(|path| !copies.contains(path)) {
@@ -176,99 +176,99 @@ impl ListsCache {
     pub(crate) fn approve(&self, force: bool) {
         let mut state = self.state.lock();
         for file in state
-            .files
+            .tracked
             .values_mut()
-            .filter(|file| force || file.held.is_some())
+            .filter(|file| force || file.hold_reason.is_some())
         {
-            (file.is_approved, file.is_forced, file.seen) = (true, force, None);
+            (file.is_approved, file.is_forced, file.last_read) = (true, force, None);
         }
     }
 
     /// Records that an update of the spec's list `name` was rejected, and that `text` remains in effect.
-    pub fn refuse(&self, name: &str, reason: String, text: Arc<str>) {
+    pub fn record_rejection(&self, name: &str, reason: String, text: Arc<str>) {
         let rejected_at = Instant::now();
-        let rejection = Refused { at: rejected_at, why: reason, text };
-        self.state.lock().refused.insert(name.to_owned(), rejection);
+        let rejection = RejectedUpdate { rejected_at, reason, text };
+        self.state.lock().rejected.insert(name.to_owned(), rejection);
     }
 
     /// Returns the node conditions for held-back lists and for bad lines. Each is `FILE: reason` for the first affected
     /// list.
-    pub fn troubles(&self, spec: Option<&Spec>) -> [(MachineTrouble, Option<String>); 2] {
+    pub fn conditions(&self, spec: Option<&Spec>) -> [(NodeCondition, Option<String>); 2] {
         let mut state = self.state.lock();
-        for (list, file) in &mut state.files {
+        for (list, file) in &mut state.tracked {
             file.refresh(list, &*self.guard);
         }
-        state.refused.retain(|name, rejection| {
+        state.rejected.retain(|name, rejection| {
             let current_text = spec.and_then(|spec| spec.files.get(name)?.text());
-            current_text == Some(&rejection.text) && rejection.at.elapsed() < REMEMBERED
+            current_text == Some(&rejection.text) && rejection.rejected_at.elapsed() < REJECTION_TTL
         });
-        let first_message = |message_of: fn(&Followed) -> Option<&String>| {
-            let mut files = state.files.iter();
+        let first_message = |message_of: fn(&TrackedList) -> Option<&String>| {
+            let mut files = state.tracked.iter();
             files.find_map(|(list, file)| Some(format!("{}: {}", list.path, message_of(file)?)))
         };
         let first_rejection = || {
-            let (name, rejection) = state.refused.first_key_value()?;
-            Some(format!("{name}: {}", rejection.why))
+            let (name, rejection) = state.rejected.first_key_value()?;
+            Some(format!("{name}: {}", rejection.reason))
         };
-        let hold_reason = first_message(|file| file.held.as_ref());
-        let line_errors = first_message(|file| file.faults.as_ref());
+        let hold_reason = first_message(|file| file.hold_reason.as_ref());
+        let line_errors = first_message(|file| file.line_errors.as_ref());
         [
-            (MachineTrouble::Lists, hold_reason.or_else(first_rejection)),
-            (MachineTrouble::Lines, line_errors),
+            (NodeCondition::Lists, hold_reason.or_else(first_rejection)),
+            (NodeCondition::Lines, line_errors),
         ]
     }
 
-    fn copy(&self, list: &ListFile) -> PathBuf {
+    fn copy_path(&self, list: &ListFile) -> PathBuf {
         self.dir.join(list.name())
     }
 }
 
-impl Followed {
+impl TrackedList {
     /// Loads the copy that an earlier run of the agent persisted, if there is one.
-    fn kept(copy: &Path) -> Self {
+    fn load(copy: &Path) -> Self {
         let Ok(text) = fs::read_to_string(copy) else {
             return Self::default();
         };
         Self {
             text: Some(text.into()),
-            is_kept: true,
+            is_persisted: true,
             ..Self::default()
         }
     }
 
     /// Reads the file again if it has changed, and accepts it unless it looks broken.
     fn refresh(&mut self, list: &ListFile, guard: &MakeGuard) {
-        let fingerprint = mark_of(&list.path);
-        if self.seen.as_ref() == Some(&fingerprint) {
+        let fingerprint = read_fingerprint(&list.path);
+        if self.last_read.as_ref() == Some(&fingerprint) {
             return;
         }
-        if self.text.is_some() && fingerprint.as_ref().is_ok_and(|mark| is_fresh(*mark)) {
+        if self.text.is_some() && fingerprint.as_ref().is_ok_and(|mark| is_recently_modified(*mark)) {
             return;
         }
         let content = fingerprint.clone().and_then(|_| read(&list.path));
         let accepted = content.and_then(|content| match list.is_deny_list {
-            true => self.deny_list(&content, &guard()),
+            true => self.convert_deny_list(&content, &guard()),
             false => Ok(NetworkList::convert(&content)?.unwrap_or(content)),
         });
-        self.seen = Some(fingerprint);
+        self.last_read = Some(fingerprint);
         (self.is_approved, self.is_forced) = (false, false);
         match accepted {
             // Without a previous list there is nothing to keep.
-            Err(reason) => self.held = self.text.is_some().then_some(reason),
+            Err(reason) => self.hold_reason = self.text.is_some().then_some(reason),
             Ok(text) => {
-                self.held = None;
-                self.is_kept &= self.text.as_deref() == Some(&text);
+                self.hold_reason = None;
+                self.is_persisted &= self.text.as_deref() == Some(&text);
                 self.text = Some(text.into());
             }
         }
     }
 
     /// Converts the `content` of a deny list, or returns the reason for keeping the previous version.
-    fn deny_list(&mut self, content: &str, guard: &LockoutGuard) -> Result<String, String> {
+    fn convert_deny_list(&mut self, content: &str, guard: &LockoutGuard) -> Result<String, String> {
         let Some(previous) = self.text.clone() else {
             // A list that was just added to the spec is applied in full, as the spec's own lists are.
             let list = NetworkList::parse(content);
-            self.faults = guard.warning(&list.text).or_else(|| list.problems());
+            self.line_errors = guard.warning(&list.text).or_else(|| list.problems());
             return Ok(list.text);
         };
         let list = match self.is_forced {
@@ -276,16 +276,16 @@ impl Followed {
             false => guard.parse_deny_list(content, &previous),
         };
         if self.is_unchanged_since_upgrade(content, &previous, &list) {
-            self.faults = Some(
+            self.line_errors = Some(
                 "its ranges and netmasks are ignored as before 0.4.0, until the file changes or you reload with --force-lists".to_owned(),
             );
             return Ok(previous.as_ref().to_owned());
         }
-        let previous_count = NetworkList::first_words(&previous).count();
-        if let Some(objection) = list.objection(previous_count).filter(|_| !self.is_approved) {
+        let previous_count = NetworkList::leading_networks(&previous).count();
+        if let Some(objection) = list.shrink_warning(previous_count).filter(|_| !self.is_approved) {
             return Err(objection);
         }
-        self.faults = list.problems();
+        self.line_errors = list.problems();
         Ok(list.text)
     }
 
@@ -299,8 +299,8 @@ impl Followed {
     ) -> bool {
         let digest = Digest::of(content.as_bytes());
         let denies_the_same =
-            |text| NetworkList::first_words(text).eq(NetworkList::first_words(previous));
-        if self.seen.is_none() && denies_the_same(content) && !denies_the_same(&parsed.text) {
+            |text| NetworkList::leading_networks(text).eq(NetworkList::leading_networks(previous));
+        if self.last_read.is_none() && denies_the_same(content) && !denies_the_same(&parsed.text) {
             self.read_by_old_agent = Some(digest);
         }
         self.read_by_old_agent
@@ -311,7 +311,7 @@ impl Followed {
 
 /// Returns the lists that `spec` references by absolute path. Templates are skipped, because they reference files
 /// differently.
-fn files_of(spec: &Spec) -> BTreeSet<ListFile> {
+fn referenced_lists(spec: &Spec) -> BTreeSet<ListFile> {
     let frontends = spec.frontends.iter().filter(|_| spec.template.is_none());
     let rules = frontends.flat_map(|frontend| &frontend.access);
     rules
@@ -323,7 +323,7 @@ fn files_of(spec: &Spec) -> BTreeSet<ListFile> {
         .collect()
 }
 
-fn mark_of(path: &str) -> Result<Mark, String> {
+fn read_fingerprint(path: &str) -> Result<FileFingerprint, String> {
     let metadata = fs::metadata(path).map_err(|error| format!("the file cannot be read: {error}"))?;
     if !metadata.is_file() {
         return Err("not a regular file".to_owned());
@@ -338,10 +338,10 @@ fn mark_of(path: &str) -> Result<Mark, String> {
     ))
 }
 
-fn is_fresh((seconds, ..): Mark) -> bool {
+fn is_recently_modified((seconds, ..): FileFingerprint) -> bool {
     let mtime_secs = u64::try_from(seconds).unwrap_or_default();
     let age = SystemTime::now().duration_since(SystemTime::UNIX_EPOCH + Duration::from_secs(mtime_secs));
-    age.is_ok_and(|age| age < SETTLED)
+    age.is_ok_and(|age| age < SETTLE_TIME)
 }
 
 fn read(path: &str) -> Result<String, String> {

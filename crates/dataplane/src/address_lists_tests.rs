@@ -24,12 +24,12 @@ fn broken_file_keeps_the_old_list_across_restarts_until_approved() {
         let current = lists.current(&spec);
         current.values().next().map(|text| text.lines().count())
     };
-    let hold_reason = |lists: &ListsCache| lists.troubles(None)[0].1.clone();
+    let hold_reason = |lists: &ListsCache| lists.conditions(None)[0].1.clone();
     let lists = ListsCache::new(home.path(), LockoutGuard::default);
     assert_eq!(networks(&lists), None, "a missing list is left for HAProxy to report");
     write(&path, 40);
     assert_eq!((networks(&lists), hold_reason(&lists)), (Some(40), None));
-    lists.keep(&spec);
+    lists.persist(&spec);
     write(&path, 3);
     assert_eq!(networks(&lists), Some(40));
     assert!(hold_reason(&lists).unwrap().contains("has 3 networks, and had 40"));
@@ -46,10 +46,10 @@ fn broken_file_keeps_the_old_list_across_restarts_until_approved() {
     assert_eq!((networks(&lists), hold_reason(&lists)), (Some(0), None));
 
     let mut embedded = spec.clone();
-    lists.bring(&mut embedded);
+    lists.embed_in(&mut embedded);
     let name = embedded.frontends[0].access[0].deny_file.clone().unwrap();
     assert!(embedded.files.contains_key(&name) && !name.contains('/'));
-    lists.keep(&Spec::default());
+    lists.persist(&Spec::default());
     let remaining = fs::read_dir(home.path().join("lists")).unwrap();
     assert_eq!(remaining.count(), 0);
 }
@@ -89,7 +89,7 @@ impl Node {
     /// Simulates an apply, and returns the list that HAProxy would read.
     fn apply(&self) -> String {
         let current = self.lists.current(&self.spec);
-        self.lists.keep(&self.spec);
+        self.lists.persist(&self.spec);
         current.values().next().unwrap().to_string()
     }
 
@@ -98,7 +98,7 @@ impl Node {
     }
 
     fn problems(&self) -> String {
-        let conditions = self.lists.troubles(None).into_iter();
+        let conditions = self.lists.conditions(None).into_iter();
         conditions.filter_map(|(_, text)| text).collect()
     }
 }

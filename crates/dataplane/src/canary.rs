@@ -2,9 +2,9 @@
 
 use std::sync::Arc;
 
-use hafleet_model::report::{OwnConfiguration, Tries};
-use hafleet_model::rollout::{Rollout, Wanted, wanted};
-use hafleet_model::{Digest, Document, DocumentKind, Header, Revision, Stamp};
+use hafleet_model::report::{LocalConfiguration, CanaryState};
+use hafleet_model::rollout::{Rollout, DesiredConfig, desired_config};
+use hafleet_model::{Digest, Document, DocumentKind, Header, Revision, RevisionId};
 use hafleet_state::Outcome;
 
 use crate::local_config::LocalConfig;
@@ -21,20 +21,20 @@ impl Renderer {
         let stored = self.fleet.overrides.newest();
         let node = &self.inspector.node().id;
         let now_ms = stored.clock.now_ms();
-        let digest = spec.stamp().digest;
-        let Wanted::Candidate(change) = wanted(false, digest, &stored.value, now_ms, node) else {
+        let digest = spec.revision_id().digest;
+        let DesiredConfig::Candidate(change) = desired_config(false, digest, &stored.value, now_ms, node) else {
             return None;
         };
         let rollout = stored.value.rollout.clone()?;
-        if let Some(cached) = cached.filter(|cached| cached.stamp().digest == change.makes) {
+        if let Some(cached) = cached.filter(|cached| cached.revision_id().digest == change.makes) {
             return Some((Arc::clone(cached), rollout));
         }
         let files = self.fleet.overrides.document();
         let provenance = &rollout.provenance;
         let header = Header {
             kind: DocumentKind::Spec,
-            stamp: Stamp {
-                revision: Revision::OWN,
+            stamp: RevisionId {
+                revision: Revision::LOCAL,
                 digest: change.makes,
             },
             parent: None,
@@ -49,7 +49,7 @@ impl Renderer {
         };
         let document = Document::new(header, change.apply(spec.body())?).ok()?;
         let document = match files {
-            Some(files) => document.with(files.texts()),
+            Some(files) => document.with_attachments(files.attachments()),
             None => document,
         };
         Some((Arc::new(document), rollout))
@@ -58,37 +58,37 @@ impl Renderer {
 
 /// The reason why this node does not run the fleet's spec.
 #[derive(Debug, Clone)]
-pub(crate) enum Apart {
+pub(crate) enum SpecSubstitute {
     /// The node has a local configuration.
-    Own(Arc<LocalConfig>),
+    Local(Arc<LocalConfig>),
     /// The node is a canary for the candidate with this digest.
-    Tries(Digest, Arc<Rollout>),
+    Canary(Digest, Arc<Rollout>),
 }
 
-impl Apart {
+impl SpecSubstitute {
     /// Builds the gossip report for an apply that ended with `outcome`. `running_candidate` is the candidate that
     /// HAProxy runs. A canary also reports a local configuration, for older agents that do not support rollouts.
     pub(crate) fn report(
         &self,
         outcome: &Outcome,
         running_candidate: Option<Digest>,
-    ) -> (OwnConfiguration, Option<Tries>) {
+    ) -> (LocalConfiguration, Option<CanaryState>) {
         let error = match outcome {
             Outcome::Failed(error) => Some(error.clone()),
             _ => None,
         };
         match self {
-            Self::Own(local_config) => (local_config.report(error), None),
-            Self::Tries(spec, rollout) => {
+            Self::Local(local_config) => (local_config.report(error), None),
+            Self::Canary(spec, rollout) => {
                 let provenance = &rollout.provenance;
-                let local_config = OwnConfiguration {
+                let local_config = LocalConfiguration {
                     author: provenance.author.clone(),
                     comment: "canary of a rollout in progress".to_owned(),
                     since_ms: provenance.since_ms,
                     error,
                 };
                 let is_running = running_candidate == Some(*spec);
-                (local_config, Some(Tries { spec: *spec, runs: is_running }))
+                (local_config, Some(CanaryState { spec: *spec, runs: is_running }))
             }
         }
     }

@@ -8,13 +8,13 @@ use std::sync::Arc;
 use hafleet_haproxy::{Certificates, FileError, FleetCertificate};
 use hafleet_identity::Bundle;
 use hafleet_model::secrets::{CertificateName, Confidential};
-use hafleet_model::{Document, Secrets, Stamp};
+use hafleet_model::{Document, Secrets, RevisionId};
 use hafleet_state::{SecretStore, Vault, VaultError};
 use parking_lot::Mutex;
 
 /// A failure to sync the certificate files with the latest secrets.
 #[derive(Debug, thiserror::Error)]
-pub enum BringError {
+pub enum CertificateSyncError {
     /// The secrets cannot be decrypted or parsed.
     #[error("cannot read the fleet's certificates: {0}")]
     Vault(#[from] VaultError),
@@ -22,10 +22,10 @@ pub enum BringError {
     File(#[from] FileError),
 }
 
-impl BringError {
+impl CertificateSyncError {
     /// Returns whether the only problem is a missing decryption key, which other nodes can provide.
-    pub(crate) fn lacks_key(&self) -> bool {
-        matches!(self, Self::Vault(error) if error.lacks_key())
+    pub(crate) fn is_key_missing(&self) -> bool {
+        matches!(self, Self::Vault(error) if error.is_missing_key())
     }
 }
 
@@ -34,20 +34,20 @@ impl BringError {
 pub struct CertificateFiles {
     secrets: SecretStore,
     certificates: Certificates,
-    last: Arc<Mutex<Option<Taken>>>,
+    cache: Arc<Mutex<Option<ParsedSecrets>>>,
 }
 
 /// The parsed content of one revision of the secrets.
-struct Taken {
-    stamp: Stamp,
+struct ParsedSecrets {
+    revision_id: RevisionId,
     certificates: Vec<FleetCertificate>,
     thumbprint: Option<String>,
 }
 
 impl CertificateFiles {
     pub(crate) fn new(secrets: SecretStore, certificates: Certificates) -> Self {
-        match Bundle::stand_in() {
-            Ok(bundle) => certificates.stand_in(bundle.pem().clone(), bundle.leaf().sha1.clone()),
+        match Bundle::placeholder() {
+            Ok(bundle) => certificates.set_placeholder(bundle.pem().clone(), bundle.leaf().sha1.clone()),
             Err(error) => {
                 tracing::error!(%error, "cannot create a placeholder certificate; binds must wait until their ACME certificates are issued");
             }
@@ -55,7 +55,7 @@ impl CertificateFiles {
         Self {
             secrets,
             certificates,
-            last: Arc::default(),
+            cache: Arc::default(),
         }
     }
 
@@ -64,29 +64,29 @@ impl CertificateFiles {
     ///
     /// # Errors
     /// Fails if the secrets cannot be read or the files cannot be written. The previous certificates remain in place.
-    pub(crate) fn bring(&self) -> Result<Option<Stamp>, BringError> {
+    pub(crate) fn sync(&self) -> Result<Option<RevisionId>, CertificateSyncError> {
         // Read the latest document under the lock, so that a concurrent call cannot overwrite it with an older one.
-        let mut cache = self.last.lock();
+        let mut cache = self.cache.lock();
         let Some(document) = self.secrets.document() else {
             return Ok(None);
         };
-        let is_current = |parsed: &Taken| parsed.stamp == document.stamp();
+        let is_current = |parsed: &ParsedSecrets| parsed.revision_id == document.revision_id();
         if !cache.as_ref().is_some_and(is_current) {
             let secrets = self.secrets.read(&document)?;
             let previous = cache.take().map(|parsed| parsed.certificates);
-            let certificates = take_all(&secrets, &previous.unwrap_or_default());
-            *cache = Some(Taken {
-                stamp: document.stamp(),
+            let certificates = parse_certificates(&secrets, &previous.unwrap_or_default());
+            *cache = Some(ParsedSecrets {
+                revision_id: document.revision_id(),
                 certificates,
                 thumbprint: thumbprint(&secrets),
             });
         }
         let account_thumbprint = cache.as_ref().and_then(|parsed| parsed.thumbprint.as_deref());
-        self.certificates.prove_by(account_thumbprint);
+        self.certificates.set_acme_thumbprint(account_thumbprint);
         let parsed = cache.as_ref().map(|parsed| parsed.certificates.clone());
-        let result = self.certificates.hold(parsed.unwrap_or_default());
+        let result = self.certificates.store(parsed.unwrap_or_default());
         result?;
-        Ok(Some(document.stamp()))
+        Ok(Some(document.revision_id()))
     }
 }
 
@@ -95,14 +95,14 @@ impl CertificateFiles {
 ///
 /// # Errors
 /// Fails if the document cannot be decrypted or the files cannot be written.
-pub fn hold_certificates(
+pub fn write_certificates(
     document: Option<&Document>,
     vault: &Vault,
     certificates: &Certificates,
-) -> Result<(), BringError> {
+) -> Result<(), CertificateSyncError> {
     let secrets = vault.read(document)?;
-    certificates.prove_by(thumbprint(&secrets).as_deref());
-    certificates.hold(take_all(&secrets, &[]))?;
+    certificates.set_acme_thumbprint(thumbprint(&secrets).as_deref());
+    certificates.store(parse_certificates(&secrets, &[]))?;
     Ok(())
 }
 
@@ -113,20 +113,20 @@ fn thumbprint(secrets: &Secrets) -> Option<String> {
 
 /// Parses all certificates in `secrets`, sorted by name. Unchanged entries are reused from `previous`, which must also
 /// be sorted.
-fn take_all(secrets: &Secrets, previous: &[FleetCertificate]) -> Vec<FleetCertificate> {
+fn parse_certificates(secrets: &Secrets, previous: &[FleetCertificate]) -> Vec<FleetCertificate> {
     let reuse = |name: &CertificateName, pem: &Confidential| {
         let index = previous.binary_search_by(|cached| cached.name.cmp(name));
         let cached = &previous[index.ok()?];
         (cached.pem == *pem).then(|| cached.clone())
     };
     let entries = secrets.iter();
-    entries.filter_map(|(name, pem)| reuse(name, pem).or_else(|| take((name, pem))))
+    entries.filter_map(|(name, pem)| reuse(name, pem).or_else(|| parse_certificate((name, pem))))
         .collect()
 }
 
 /// Parses a certificate and computes the SHA-1 fingerprint by which HAProxy identifies it. An unparsable certificate
 /// was written by another version, and is skipped so that it does not affect the others.
-fn take((name, pem): (&CertificateName, &Confidential)) -> Option<FleetCertificate> {
+fn parse_certificate((name, pem): (&CertificateName, &Confidential)) -> Option<FleetCertificate> {
     match Bundle::read([pem.expose()]) {
         Ok(bundle) => Some(FleetCertificate {
             name: name.clone(),

@@ -6,59 +6,59 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use hafleet_haproxy::elb::places::Known;
-use hafleet_haproxy::render::Machine;
+use hafleet_haproxy::elb::instances::AddressContext;
+use hafleet_haproxy::render::HaproxyPlatform;
 use hafleet_haproxy::runtime::AdminState;
-use hafleet_haproxy::{ApplyError, Rendered};
-use hafleet_kit::occupy;
+use hafleet_haproxy::{ApplyError, RenderedConfig};
+use hafleet_kit::block_in_place;
 use hafleet_model::spec::LoadedSpec;
-use hafleet_model::{Document, Revision, Stamp, with_causes};
-use hafleet_state::{Earlier, Found};
+use hafleet_model::{Document, Revision, RevisionId, with_causes};
+use hafleet_state::{PreviousEndpoints, EndpointsRevision};
 use tokio::sync::watch;
 use tokio::time::Instant;
 
 use crate::address_lists::Lists;
-use crate::certificate_files::BringError;
+use crate::certificate_files::CertificateSyncError;
 use crate::renderer::Renderer;
-use crate::resolver::Names;
-use crate::server_overrides::{Asked, ServerOverrides};
+use crate::resolver::HostAddresses;
+use crate::server_overrides::{ActiveOverrides, ServerOverrides};
 
 /// The number of endpoints revisions that may be rejected before the node stops falling back and keeps its running
 /// configuration.
-const MAX_REFUSED: usize = 4;
+const MAX_REJECTED_REVISIONS: usize = 4;
 
 /// A rendered configuration with all of its inputs, which are compared to avoid rendering it again.
-pub(crate) struct Wanted {
-    stamp: Stamp,
-    secrets: Option<Stamp>,
-    found: Found,
+pub(crate) struct ComposedConfig {
+    spec_id: RevisionId,
+    secrets: Option<RevisionId>,
+    endpoints: EndpointsRevision,
     /// The agent ports and resolved host names.
-    known: Known,
+    addresses: AddressContext,
     /// The number of load balancers that share fleet-wide limits, or `None` if the spec has no such limits.
-    among: Option<u32>,
+    share_count: Option<u32>,
     lists: Lists,
     overrides: ServerOverrides,
     /// Server states that an operator set manually before the agent took over HAProxy.
-    by_hand: BTreeMap<String, AdminState>,
+    manual_states: BTreeMap<String, AdminState>,
     /// The machine and HAProxy version that the configuration targets.
-    machine: Machine,
-    pub(crate) rendered: Rendered,
+    machine: HaproxyPlatform,
+    pub(crate) rendered: RenderedConfig,
 }
 
 /// The reason why no configuration could be composed.
-pub(crate) enum Fault {
+pub(crate) enum ComposeError {
     /// The inputs cannot be read or rendered.
-    Refused(String),
+    Rejected(String),
     /// The key that decrypts the secrets is still being requested from other nodes.
-    LacksKey(String),
+    KeyMissing(String),
 }
 
-impl From<BringError> for Fault {
-    fn from(error: BringError) -> Self {
+impl From<CertificateSyncError> for ComposeError {
+    fn from(error: CertificateSyncError) -> Self {
         let message = with_causes(&error);
-        match error.lacks_key() {
-            true => Self::LacksKey(message),
-            false => Self::Refused(message),
+        match error.is_key_missing() {
+            true => Self::KeyMissing(message),
+            false => Self::Rejected(message),
         }
     }
 }
@@ -67,18 +67,18 @@ impl From<BringError> for Fault {
 pub(crate) struct Composer {
     renderer: Renderer,
     spec: Option<Arc<LoadedSpec>>,
-    wanted: Option<Wanted>,
+    desired: Option<ComposedConfig>,
     /// The endpoints that were last applied successfully.
-    good: Option<Found>,
+    applied_endpoints: Option<EndpointsRevision>,
     /// The revision IDs of the latest spec, secrets and endpoints at the last attempt.
-    parts: Option<(Stamp, Option<Stamp>, Option<Stamp>)>,
+    last_inputs: Option<(RevisionId, Option<RevisionId>, Option<RevisionId>)>,
     /// The endpoints revisions that HAProxy cannot use with those inputs, each with the reason.
-    refused: BTreeMap<Stamp, String>,
+    rejected: BTreeMap<RevisionId, String>,
     /// The reason why the latest endpoints cannot be parsed.
-    problem: Option<String>,
+    endpoints_error: Option<String>,
     /// The agent ports and resolved host names at the last attempt.
-    known: Known,
-    asked: Asked,
+    addresses: AddressContext,
+    active_overrides: ActiveOverrides,
     /// The revision of the overrides that was last applied successfully.
     applied_overrides: Option<Revision>,
 }
@@ -88,24 +88,24 @@ impl Composer {
         Self {
             renderer,
             spec: None,
-            wanted: None,
-            good: None,
-            parts: None,
-            refused: BTreeMap::new(),
-            problem: None,
-            known: Known::default(),
-            asked: Asked::default(),
+            desired: None,
+            applied_endpoints: None,
+            last_inputs: None,
+            rejected: BTreeMap::new(),
+            endpoints_error: None,
+            addresses: AddressContext::default(),
+            active_overrides: ActiveOverrides::default(),
             applied_overrides: None,
         }
     }
 
     /// Subscribes to encryption keys received from other nodes.
-    pub(crate) fn learned_keys(&self) -> watch::Receiver<u64> {
-        self.renderer.fleet.secrets.vault.learned()
+    pub(crate) fn watch_keys(&self) -> watch::Receiver<u64> {
+        self.renderer.fleet.secrets.vault.watch_keys()
     }
 
     /// Subscribes to changes in the addresses of host names.
-    pub(crate) fn learned_names(&self) -> watch::Receiver<Names> {
+    pub(crate) fn watch_host_addresses(&self) -> watch::Receiver<HostAddresses> {
         self.renderer.resolver.changes()
     }
 
@@ -117,115 +117,115 @@ impl Composer {
     pub(crate) async fn prepare(&self, document: &Document) {
         // `compose` reports an invalid spec.
         if let Ok(loaded) = self.renderer.fleet.specs.read(document) {
-            self.renderer.resolver.look_up(&loaded.spec).await;
+            self.renderer.resolver.resolve_new(&loaded.spec).await;
         }
     }
 
     /// Returns the configuration from the last successful [`Composer::compose`].
-    pub(crate) fn wanted(&self) -> Option<&Wanted> {
-        self.wanted.as_ref()
+    pub(crate) fn desired(&self) -> Option<&ComposedConfig> {
+        self.desired.as_ref()
     }
 
     /// Returns when the next override expires, as of the last [`Composer::compose`].
     pub(crate) fn next_expiry(&self) -> Option<Instant> {
-        self.asked.next_expiry
+        self.active_overrides.next_expiry
     }
 
     /// Forgets the rejected endpoints revisions, so that they are retried.
-    pub(crate) fn try_anew(&mut self) {
-        self.refused.clear();
+    pub(crate) fn clear_rejections(&mut self) {
+        self.rejected.clear();
     }
 
     /// Renders the configuration for the spec in `document`, unless no input has changed.
-    pub(crate) fn compose(&mut self, document: &Document) -> Result<(), Fault> {
+    pub(crate) fn compose(&mut self, document: &Document) -> Result<(), ComposeError> {
         // Refresh the overrides before any step can fail, so that the loop never waits for an expiry that has already
         // passed.
-        self.asked = Asked::from(self.renderer.fleet.overrides.newest());
-        self.asked
+        self.active_overrides = ActiveOverrides::from(self.renderer.fleet.overrides.newest());
+        self.active_overrides
             .servers
-            .release(self.renderer.inspector.by_hand());
-        let manual_states = self.renderer.inspector.by_hand().servers();
+            .release_manual_states(self.renderer.inspector.manual_states());
+        let manual_states = self.renderer.inspector.manual_states().servers();
         let machine = self.renderer.inspector.machine();
-        let secrets = self.renderer.certificates.bring()?;
+        let secrets = self.renderer.certificates.sync()?;
         let latest = self.renderer.fleet.endpoints.newest();
-        self.problem = latest.problem;
-        let inputs = (document.stamp(), secrets, latest.found.stamp);
-        if self.parts != Some(inputs) {
-            self.parts = Some(inputs);
-            self.refused.clear();
+        self.endpoints_error = latest.error;
+        let inputs = (document.revision_id(), secrets, latest.readable.id);
+        if self.last_inputs != Some(inputs) {
+            self.last_inputs = Some(inputs);
+            self.rejected.clear();
         }
         self.load(document)?;
-        self.known = self.renderer.resolver.known();
+        self.addresses = self.renderer.resolver.known();
         let has_shared_limits = |loaded: &Arc<LoadedSpec>| loaded.spec.shared_limits().next().is_some();
         let share_count = self.spec.as_ref().filter(|loaded| has_shared_limits(loaded));
-        let share_count = share_count.map(|_| self.renderer.shared_limits.among());
+        let share_count = share_count.map(|_| self.renderer.shared_limits.share_count());
         let lists = self.spec.as_ref();
         let lists = lists.map_or_else(Lists::new, |loaded| {
             self.renderer.lists.current(&loaded.spec)
         });
-        let mut endpoints = latest.found;
+        let mut endpoints = latest.readable;
         loop {
             endpoints = self.last_usable_endpoints(endpoints)?;
-            let is_unchanged = |desired: &Wanted| {
-                desired.stamp == document.stamp()
+            let is_unchanged = |desired: &ComposedConfig| {
+                desired.spec_id == document.revision_id()
                     && desired.secrets == secrets
-                    && desired.found.stamp == endpoints.stamp
-                    && desired.known == self.known
-                    && desired.among == share_count
+                    && desired.endpoints.id == endpoints.id
+                    && desired.addresses == self.addresses
+                    && desired.share_count == share_count
                     && desired.lists == lists
-                    && desired.overrides == self.asked.servers
-                    && desired.by_hand == manual_states
+                    && desired.overrides == self.active_overrides.servers
+                    && desired.manual_states == manual_states
                     && desired.machine == machine
             };
-            if self.wanted.as_ref().is_some_and(is_unchanged) {
+            if self.desired.as_ref().is_some_and(is_unchanged) {
                 return Ok(());
             }
-            self.wanted = None;
+            self.desired = None;
             match self.render(&endpoints) {
                 Ok(rendered) => {
-                    self.wanted = Some(Wanted {
-                        stamp: document.stamp(),
+                    self.desired = Some(ComposedConfig {
+                        spec_id: document.revision_id(),
                         secrets,
-                        found: endpoints,
-                        known: self.known.clone(),
-                        among: share_count,
+                        endpoints,
+                        addresses: self.addresses.clone(),
+                        share_count,
                         lists,
-                        overrides: self.asked.servers.clone(),
-                        by_hand: manual_states,
+                        overrides: self.active_overrides.servers.clone(),
+                        manual_states,
                         machine,
                         rendered,
                     });
                     return Ok(());
                 }
-                Err(reason) => match (endpoints.stamp, self.render(&Found::default())) {
-                    (Some(stamp), Ok(_)) => self.refuse(stamp, reason),
-                    _ => return Err(Fault::Refused(reason)),
+                Err(reason) => match (endpoints.id, self.render(&EndpointsRevision::default())) {
+                    (Some(stamp), Ok(_)) => self.reject_revision(stamp, reason),
+                    _ => return Err(ComposeError::Rejected(reason)),
                 },
             }
         }
     }
 
     /// Records that HAProxy now runs the desired configuration.
-    pub(crate) fn accept(&mut self) {
-        self.good = self.wanted.as_ref().map(|desired| desired.found.clone());
-        self.applied_overrides = self.asked.revision;
+    pub(crate) fn mark_applied(&mut self) {
+        self.applied_endpoints = self.desired.as_ref().map(|desired| desired.endpoints.clone());
+        self.applied_overrides = self.active_overrides.revision;
         if let Some(loaded) = &self.spec {
-            occupy(|| self.renderer.lists.keep(&loaded.spec));
+            block_in_place(|| self.renderer.lists.persist(&loaded.spec));
         }
     }
 
-    pub(crate) fn overrides(&self) -> Option<Revision> {
+    pub(crate) fn applied_overrides(&self) -> Option<Revision> {
         self.applied_overrides
     }
 
     /// Rejects the current endpoints if they caused `error`. Returns `true` in that case, because earlier endpoints may
     /// still work.
     pub(crate) async fn reject_endpoints(&mut self, error: &ApplyError, reason: &str) -> bool {
-        let Some(desired) = &self.wanted else {
+        let Some(desired) = &self.desired else {
             return false;
         };
-        let without_endpoints = occupy(|| self.render(&Found::default()));
-        let (Some(stamp), Ok(without_endpoints)) = (desired.found.stamp, without_endpoints) else {
+        let without_endpoints = block_in_place(|| self.render(&EndpointsRevision::default()));
+        let (Some(stamp), Ok(without_endpoints)) = (desired.endpoints.id, without_endpoints) else {
             return false;
         };
         let is_caused_by_endpoints = match error {
@@ -240,62 +240,62 @@ impl Composer {
             _ => false,
         };
         if is_caused_by_endpoints {
-            self.refuse(stamp, reason.to_owned());
+            self.reject_revision(stamp, reason.to_owned());
         }
         is_caused_by_endpoints
     }
 
     /// Returns the applied endpoints and, if they are not the latest, the reason.
-    pub(crate) fn endpoints(&self) -> (Option<&Found>, Option<String>) {
-        let rejection = self.refused.iter().next_back();
+    pub(crate) fn endpoints(&self) -> (Option<&EndpointsRevision>, Option<String>) {
+        let rejection = self.rejected.iter().next_back();
         let rejection = rejection.map(|(stamp, reason)| format!("{}: {reason}", stamp.revision));
-        (self.good.as_ref(), self.problem.clone().or(rejection))
+        (self.applied_endpoints.as_ref(), self.endpoints_error.clone().or(rejection))
     }
 
-    fn refuse(&mut self, stamp: Stamp, reason: String) {
+    fn reject_revision(&mut self, stamp: RevisionId, reason: String) {
         let endpoints = stamp.revision;
         tracing::error!(%endpoints, reason, "rejected the discovered endpoints; keeping the previous revision");
-        self.refused.insert(stamp, reason);
+        self.rejected.insert(stamp, reason);
     }
 
     /// Returns `endpoints`, or the latest earlier revision that has not been rejected.
-    fn last_usable_endpoints(&self, mut endpoints: Found) -> Result<Found, Fault> {
-        while let Some(stamp) = endpoints.stamp.filter(|stamp| self.refused.contains_key(stamp)) {
-            let applied = self.good.as_ref();
-            let applied = applied.filter(|applied| applied.stamp < Some(stamp));
+    fn last_usable_endpoints(&self, mut endpoints: EndpointsRevision) -> Result<EndpointsRevision, ComposeError> {
+        while let Some(stamp) = endpoints.id.filter(|stamp| self.rejected.contains_key(stamp)) {
+            let applied = self.applied_endpoints.as_ref();
+            let applied = applied.filter(|applied| applied.id < Some(stamp));
             let earlier = match applied {
-                Some(applied) => Earlier::Found(applied.clone()),
-                None => Earlier::than(stamp, &self.renderer.fleet.cluster),
+                Some(applied) => PreviousEndpoints::Found(applied.clone()),
+                None => PreviousEndpoints::before(stamp, &self.renderer.fleet.cluster),
             };
             endpoints = match earlier {
-                _ if self.refused.len() > MAX_REFUSED => return Err(self.fault()),
-                Earlier::Found(earlier) => earlier,
-                Earlier::Nothing => Found::default(),
-                Earlier::Unknown => return Err(self.fault()),
+                _ if self.rejected.len() > MAX_REJECTED_REVISIONS => return Err(self.endpoints_rejection()),
+                PreviousEndpoints::Found(earlier) => earlier,
+                PreviousEndpoints::Absent => EndpointsRevision::default(),
+                PreviousEndpoints::Unknown => return Err(self.endpoints_rejection()),
             };
         }
         Ok(endpoints)
     }
 
-    fn fault(&self) -> Fault {
+    fn endpoints_rejection(&self) -> ComposeError {
         let (_, reason) = self.endpoints();
-        Fault::Refused(format!("endpoints {}", reason.unwrap_or_default()))
+        ComposeError::Rejected(format!("endpoints {}", reason.unwrap_or_default()))
     }
 
-    fn load(&mut self, document: &Document) -> Result<(), Fault> {
+    fn load(&mut self, document: &Document) -> Result<(), ComposeError> {
         self.spec = None;
         let loaded = self.renderer.fleet.specs.read(document);
-        self.spec = Some(loaded.map_err(|error| Fault::Refused(error.to_string()))?);
+        self.spec = Some(loaded.map_err(|error| ComposeError::Rejected(error.to_string()))?);
         Ok(())
     }
 
-    fn render(&self, endpoints: &Found) -> Result<Rendered, String> {
+    fn render(&self, endpoints: &EndpointsRevision) -> Result<RenderedConfig, String> {
         let loaded = self.spec.as_ref().ok_or("there is no spec")?;
         let spec = self
             .renderer
-            .with_endpoints(loaded, &endpoints.endpoints, &self.known);
+            .with_endpoints(loaded, &endpoints.endpoints, &self.addresses);
         self.renderer
-            .compose(loaded, spec, &self.asked.servers)
+            .compose(loaded, spec, &self.active_overrides.servers)
             .map_err(|diagnostics| diagnostics.to_string())
     }
 }

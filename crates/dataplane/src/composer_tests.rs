@@ -1,5 +1,5 @@
 use hafleet_model::DocumentKind;
-use hafleet_model::spec::{Standing, examine, load};
+use hafleet_model::spec::{SpecPermission, check_proposal, load};
 
 use super::*;
 use crate::fixture::Node;
@@ -55,7 +55,7 @@ async fn overrides_are_rendered_until_they_expire() {
     assert!(composer.compose(&spec).is_ok());
     let remaining = composer.next_expiry().unwrap() - tokio::time::Instant::now();
     assert!(remaining.as_secs().abs_diff(3_600) < 10, "{remaining:?}");
-    let body = composer.wanted().unwrap().rendered.body().to_owned();
+    let body = composer.desired().unwrap().rendered.body().to_owned();
     let line = body.lines().find(|line| line.contains("server s1"));
     let line = line.unwrap_or_default();
     assert!(
@@ -65,17 +65,17 @@ async fn overrides_are_rendered_until_they_expire() {
 
     node.write(DocumentKind::Overrides, "{\"version\":9}").await;
     assert!(composer.compose(&spec).is_ok());
-    assert_eq!(composer.wanted().unwrap().rendered.body(), body);
+    assert_eq!(composer.desired().unwrap().rendered.body(), body);
 
     node.write(DocumentKind::Overrides, &overrides(2)).await;
     assert!(composer.compose(&spec).is_ok());
-    let desired = composer.wanted().unwrap();
+    let desired = composer.desired().unwrap();
     assert!(!desired.rendered.body().contains("disabled"));
     assert_eq!(composer.next_expiry(), None);
 }
 
 fn servers(composer: &Composer) -> Vec<String> {
-    let desired = composer.wanted().unwrap();
+    let desired = composer.desired().unwrap();
     let servers = desired.rendered.servers();
     servers.map(|server| server.name.to_string()).collect()
 }
@@ -94,16 +94,16 @@ async fn unparsable_endpoints_fall_back_to_previous_revision() {
 
     let good = node.write_endpoints("s1", None).await;
     assert!(composer.compose(&spec).is_ok());
-    composer.accept();
+    composer.mark_applied();
     assert_eq!(servers(&composer), ["s1"]);
     node.write(DocumentKind::Endpoints, "{\"version\":9}").await;
     for composer in [&mut composer, &mut node.composer()] {
         assert!(composer.compose(&spec).is_ok());
-        composer.accept();
+        composer.mark_applied();
         assert_eq!(servers(composer), ["s1"], "a restarted agent must also fall back");
         assert!(error(composer).contains("version 9"), "{}", error(composer));
         let (applied, _) = composer.endpoints();
-        assert_eq!(applied.unwrap().stamp, Some(good.stamp()));
+        assert_eq!(applied.unwrap().id, Some(good.revision_id()));
     }
     node.write_endpoints("s2", None).await;
     assert!(composer.compose(&spec).is_ok());
@@ -118,13 +118,13 @@ async fn endpoints_rejected_by_haproxy_fall_back_to_previous_revision() {
     let mut composer = node.composer();
     node.write_endpoints("s1", Some("roundrobin")).await;
     assert!(composer.compose(&spec).is_ok());
-    composer.accept();
+    composer.mark_applied();
 
     let bad = node.write_endpoints("s2", Some("nonsense")).await;
     for mut composer in [composer, node.composer()] {
         assert!(composer.compose(&spec).is_ok());
         assert_eq!(servers(&composer), ["s2"], "the bad endpoints still render");
-        let check_error = check(&node, &composer).await;
+        let check_error = expect_check_error(&node, &composer).await;
         assert!(
             composer
                 .reject_endpoints(&check_error, "balance is wrong")
@@ -139,7 +139,7 @@ async fn endpoints_rejected_by_haproxy_fall_back_to_previous_revision() {
             "{message}"
         );
         // Rejected endpoints are retried after the backoff, or immediately if the spec changes.
-        composer.try_anew();
+        composer.clear_rejections();
         assert!(composer.compose(&spec).is_ok());
         assert_eq!(servers(&composer), ["s2"]);
     }
@@ -156,7 +156,7 @@ async fn invalid_spec_is_not_blamed_on_endpoints() {
     node.write_endpoints("s1", None).await;
     let mut composer = node.composer();
     assert!(composer.compose(&spec).is_ok());
-    let check_error = check(&node, &composer).await;
+    let check_error = expect_check_error(&node, &composer).await;
     assert!(!composer.reject_endpoints(&check_error, "nonsense").await);
     assert_eq!(error(&composer), "");
 }
@@ -169,17 +169,17 @@ async fn stored_spec_is_exempt_from_newer_validation_rules() {
         "default_backend: app}",
         "default_backend: app, routes: [{host: 'www.example.com:80', backend: app}]}",
     );
-    let validation = examine(&load(&spec).unwrap(), Standing::MayApply, None);
+    let validation = check_proposal(&load(&spec).unwrap(), SpecPermission::Apply, None);
     assert!(validation.is_err());
     let stored = node.write(DocumentKind::Spec, &spec).await;
     let mut composer = node.composer();
     assert!(composer.compose(&stored).is_ok());
-    let desired = composer.wanted().unwrap();
+    let desired = composer.desired().unwrap();
     node.proxy.check(&desired.rendered).await.unwrap();
 }
 
 /// Returns HAProxy's error for the desired configuration, which must be invalid.
-async fn check(node: &Node, composer: &Composer) -> ApplyError {
-    let desired = composer.wanted().unwrap();
+async fn expect_check_error(node: &Node, composer: &Composer) -> ApplyError {
+    let desired = composer.desired().unwrap();
     node.proxy.check(&desired.rendered).await.unwrap_err().into()
 }

@@ -13,22 +13,22 @@ async fn change_coinciding_with_timer_is_not_lost() {
         "defaults\n  timeout client 5s\nfrontend web\n  bind unix@{}/web\n",
         path.display()
     );
-    let spec = hafleet_model::spec::of_haproxy_cfg(&text, &hafleet_model::Spec::default());
+    let spec = hafleet_model::spec::wrap_haproxy_cfg(&text, &hafleet_model::Spec::default());
     node.write(DocumentKind::Spec, &spec).await;
     let (traces, _) = Traces::new(NodeId::new("n1").unwrap(), false);
     let local_config = LocalConfigStore::open(path.join("own")).unwrap();
     let renderer = Renderer::new(node.fleet(), node.proxy.inspector(), &path);
     let local = LocalNode::new(renderer, local_config, &path);
     let mut control_loop =
-        DataPlaneLoop::new(node.proxy, local, ReloadPace::new(Duration::ZERO), traces);
+        DataPlaneLoop::new(node.proxy, local, ReloadLimiter::new(Duration::ZERO), traces);
     let start_outcome = control_loop.reconcile(Activation::Start).await;
     // Drain the notifications caused by the first round.
     while control_loop.changed().now_or_never().is_some() {}
 
     control_loop.overrides.mark_changed();
-    let previous_comparison = control_loop.compared;
+    let previous_comparison = control_loop.last_compared;
     control_loop.reconcile(Activation::Timer).await;
-    let is_change_detected = control_loop.compared != previous_comparison || control_loop.changed().now_or_never().is_some();
+    let is_change_detected = control_loop.last_compared != previous_comparison || control_loop.changed().now_or_never().is_some();
     control_loop.proxy.stop(Duration::from_secs(5)).await;
     assert_eq!((start_outcome, is_change_detected), (Outcome::Done, true));
 }

@@ -34,17 +34,17 @@ mod shared_limits;
 mod vip_checks;
 
 pub use address_lists::ListsCache;
-pub use certificate_files::hold_certificates;
+pub use certificate_files::write_certificates;
 pub use control_loop::{DataPlaneLoop, log_restart};
 pub use local_config::{LocalConfig, LocalConfigError, LocalConfigStore};
 pub use local_node::LocalNode;
 pub use network::{Networks, has_address, machine_addresses, source_for};
-pub use reloads::{ReloadLog, ReloadPace};
+pub use reloads::{ReloadLog, ReloadLimiter};
 pub use rendered_spec::{RenderedSpec, SpecOrigin};
 pub use renderer::Renderer;
-pub use report::{Runs, runs};
-pub use resolver::{ResolverLoop, agents};
-pub use vip_checks::owner;
+pub use report::{RunningState, running_state};
+pub use resolver::{ResolverLoop, agent_ports};
+pub use vip_checks::address_owner;
 
 #[cfg(test)]
 mod fixture;

@@ -10,15 +10,15 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use hafleet_kit::file;
-use hafleet_model::report::OwnConfiguration;
-use hafleet_model::{Digest, Document, DocumentKind, Header, Revision, Stamp};
+use hafleet_model::report::LocalConfiguration;
+use hafleet_model::{Digest, Document, DocumentKind, Header, Revision, RevisionId};
 use serde::{Deserialize, Serialize};
 use tokio::sync::{Mutex, watch};
 use tokio::time::timeout;
 
 /// The time allowed for applying a local configuration: two reloads and the interval between them.
 const APPLYING: Duration = Duration::from_secs(25);
-const VERSION: u32 = 1;
+const FORMAT_VERSION: u32 = 1;
 
 /// A spec for this node only, with its author. This is also the format of the file.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -34,7 +34,7 @@ impl LocalConfig {
     /// Creates a local configuration with the current time as its timestamp.
     pub fn new(spec: String, author: String, comment: String) -> Self {
         Self {
-            version: VERSION,
+            version: FORMAT_VERSION,
             author,
             comment,
             since_ms: jiff::Timestamp::now().as_millisecond(),
@@ -46,12 +46,12 @@ impl LocalConfig {
         Digest::of(self.spec.as_bytes())
     }
 
-    /// Returns the spec as a synthetic document with the revision [`Revision::OWN`].
+    /// Returns the spec as a synthetic document with the revision [`Revision::LOCAL`].
     pub fn document(&self) -> Option<Document> {
         let header = Header {
             kind: DocumentKind::Spec,
-            stamp: Stamp {
-                revision: Revision::OWN,
+            stamp: RevisionId {
+                revision: Revision::LOCAL,
                 digest: self.digest(),
             },
             parent: None,
@@ -65,8 +65,8 @@ impl LocalConfig {
     }
 
     /// Builds the gossip report. `error` is the reason why HAProxy does not run this configuration.
-    pub fn report(&self, error: Option<String>) -> OwnConfiguration {
-        OwnConfiguration {
+    pub fn report(&self, error: Option<String>) -> LocalConfiguration {
+        LocalConfiguration {
             author: self.author.clone(),
             comment: self.comment.clone(),
             since_ms: self.since_ms,
@@ -79,7 +79,7 @@ impl LocalConfig {
     }
 
     /// Returns a description for users. Its text is part of the lb-agent interface.
-    pub fn words(&self) -> String {
+    pub fn describe(&self) -> String {
         let since = jiff::Timestamp::from_millisecond(self.since_ms).unwrap_or_default();
         let since = since.strftime("%Y-%m-%dT%H:%M:%SZ");
         format!(
@@ -93,26 +93,26 @@ impl LocalConfig {
 #[derive(Debug, thiserror::Error)]
 pub enum LocalConfigError {
     #[error("{path}: {source}")]
-    Keep {
+    Persist {
         path: String,
         source: io::Error,
     },
     /// The apply failed, and the previous configuration was restored.
     #[error("HAProxy could not be brought to it, and runs what it ran before: {0}")]
-    Refused(String),
+    Rejected(String),
     /// The configuration is stored, but the result of applying it is not known yet.
     #[error(
         "it is kept, but HAProxy was not brought to it within {APPLYING:?}; `hafleet node show` tells how it goes"
     )]
-    Slow,
+    TimedOut,
 }
 
 /// Persists the local configuration and passes it to the control loop. Clones share the same state.
 #[derive(Debug, Clone)]
 pub struct LocalConfigStore {
     path: Arc<Path>,
-    turn: Arc<Mutex<()>>,
-    newest: watch::Sender<Option<Arc<LocalConfig>>>,
+    write_lock: Arc<Mutex<()>>,
+    current: watch::Sender<Option<Arc<LocalConfig>>>,
     /// The digest and result of the last apply.
     outcome: watch::Sender<Option<(Digest, Result<(), String>)>>,
 }
@@ -131,47 +131,47 @@ impl LocalConfigStore {
             Err(error) if error.kind() == io::ErrorKind::NotFound => None,
             Err(error) => return Err(error),
         };
-        if let Some(config) = config.as_ref().filter(|config| config.version != VERSION) {
-            let message = format!("unsupported format version {} (expected {VERSION})", config.version);
+        if let Some(config) = config.as_ref().filter(|config| config.version != FORMAT_VERSION) {
+            let message = format!("unsupported format version {} (expected {FORMAT_VERSION})", config.version);
             return Err(io::Error::other(message));
         }
         Ok(Self {
             path: path.into(),
-            turn: Arc::default(),
-            newest: watch::Sender::new(config.map(Arc::new)),
+            write_lock: Arc::default(),
+            current: watch::Sender::new(config.map(Arc::new)),
             outcome: watch::Sender::default(),
         })
     }
 
     /// Subscribes to the local configuration.
     pub fn watch(&self) -> watch::Receiver<Option<Arc<LocalConfig>>> {
-        self.newest.subscribe()
+        self.current.subscribe()
     }
 
-    pub fn newest(&self) -> Option<Arc<LocalConfig>> {
-        self.newest.borrow().clone()
+    pub fn current(&self) -> Option<Arc<LocalConfig>> {
+        self.current.borrow().clone()
     }
 
     /// Stores `config` and waits until HAProxy runs it.
     ///
     /// # Errors
     /// Fails if the file cannot be written, or if the apply fails or times out.
-    pub async fn give(&self, config: LocalConfig) -> Result<(), LocalConfigError> {
-        let _guard = self.turn.lock().await;
-        let (previous, digest) = (self.newest(), config.digest());
+    pub async fn apply(&self, config: LocalConfig) -> Result<(), LocalConfigError> {
+        let _guard = self.write_lock.lock().await;
+        let (previous, digest) = (self.current(), config.digest());
         self.outcome.send_replace(None);
-        self.keep(Some(Arc::new(config)))?;
+        self.persist(Some(Arc::new(config)))?;
         let mut outcome = self.outcome.subscribe();
         let result = outcome.wait_for(|result| result.as_ref().is_some_and(|(applied_digest, _)| *applied_digest == digest));
         let result = timeout(APPLYING, result)
             .await
-            .map_err(|_| LocalConfigError::Slow)?;
+            .map_err(|_| LocalConfigError::TimedOut)?;
         // The channel cannot close, because `self` owns the sender.
         let result = result.ok().and_then(|result| result.clone());
         match result {
             Some((_, Err(reason))) => {
-                self.keep(previous)?;
-                Err(LocalConfigError::Refused(reason))
+                self.persist(previous)?;
+                Err(LocalConfigError::Rejected(reason))
             }
             _ => Ok(()),
         }
@@ -181,30 +181,30 @@ impl LocalConfigStore {
     ///
     /// # Errors
     /// Fails if the file cannot be written.
-    pub async fn note(&self, config: LocalConfig) -> Result<(), LocalConfigError> {
-        let _guard = self.turn.lock().await;
-        self.keep(Some(Arc::new(config)))
+    pub async fn adopt(&self, config: LocalConfig) -> Result<(), LocalConfigError> {
+        let _guard = self.write_lock.lock().await;
+        self.persist(Some(Arc::new(config)))
     }
 
     /// Removes and returns the local configuration, so that the node follows the fleet again.
     ///
     /// # Errors
     /// Fails if the file cannot be removed.
-    pub async fn give_up(&self) -> Result<Option<Arc<LocalConfig>>, LocalConfigError> {
-        let _guard = self.turn.lock().await;
-        let previous = self.newest();
+    pub async fn remove(&self) -> Result<Option<Arc<LocalConfig>>, LocalConfigError> {
+        let _guard = self.write_lock.lock().await;
+        let previous = self.current();
         if previous.is_some() {
-            self.keep(None)?;
+            self.persist(None)?;
         }
         Ok(previous)
     }
 
     /// Records the result of applying the configuration with this digest, and wakes the waiting caller.
-    pub fn tell(&self, digest: Digest, outcome: Result<(), String>) {
+    pub fn record_outcome(&self, digest: Digest, outcome: Result<(), String>) {
         self.outcome.send_replace(Some((digest, outcome)));
     }
 
-    fn keep(&self, config: Option<Arc<LocalConfig>>) -> Result<(), LocalConfigError> {
+    fn persist(&self, config: Option<Arc<LocalConfig>>) -> Result<(), LocalConfigError> {
         let result = match &config {
             Some(config) => serde_json::to_vec(config)
                 .map_err(io::Error::other)
@@ -214,11 +214,11 @@ impl LocalConfigStore {
                 _ => Ok(()),
             },
         };
-        result.map_err(|source| LocalConfigError::Keep {
+        result.map_err(|source| LocalConfigError::Persist {
             path: self.path.display().to_string(),
             source,
         })?;
-        self.newest.send_replace(config);
+        self.current.send_replace(config);
         Ok(())
     }
 }
@@ -227,17 +227,17 @@ impl LocalConfigStore {
 mod tests {
     use super::*;
 
-    fn own(text: &str) -> LocalConfig {
+    fn local_config(text: &str) -> LocalConfig {
         LocalConfig::new(text.into(), "ada (admin)".into(), "by hand".into())
     }
 
     /// Spawns a fake control loop that reports `outcome` for the next configuration.
-    fn bring(store: &LocalConfigStore, outcome: Result<(), String>) -> tokio::task::JoinHandle<()> {
+    fn spawn_fake_loop(store: &LocalConfigStore, outcome: Result<(), String>) -> tokio::task::JoinHandle<()> {
         let (store, mut changes) = (store.clone(), store.watch());
         tokio::spawn(async move {
             changes.changed().await.unwrap();
             let digest = changes.borrow().as_ref().map(|config| config.digest()).unwrap();
-            store.tell(digest, outcome);
+            store.record_outcome(digest, outcome);
         })
     }
 
@@ -246,21 +246,21 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("own.json");
         let store = LocalConfigStore::open(path.clone()).unwrap();
-        assert!(store.newest().is_none());
-        let fake_loop = bring(&store, Ok(()));
-        store.give(own("version: 1")).await.unwrap();
+        assert!(store.current().is_none());
+        let fake_loop = spawn_fake_loop(&store, Ok(()));
+        store.apply(local_config("version: 1")).await.unwrap();
         fake_loop.await.unwrap();
 
         let reopened = LocalConfigStore::open(path.clone()).unwrap();
-        assert_eq!(reopened.newest(), store.newest());
-        let document = reopened.newest().unwrap().document().unwrap();
+        assert_eq!(reopened.current(), store.current());
+        let document = reopened.current().unwrap().document().unwrap();
         assert_eq!(
             (document.revision(), document.body()),
-            (Revision::OWN, "version: 1")
+            (Revision::LOCAL, "version: 1")
         );
-        assert!(reopened.give_up().await.unwrap().is_some());
-        assert!(reopened.give_up().await.unwrap().is_none());
-        assert!(LocalConfigStore::open(path).unwrap().newest().is_none());
+        assert!(reopened.remove().await.unwrap().is_some());
+        assert!(reopened.remove().await.unwrap().is_none());
+        assert!(LocalConfigStore::open(path).unwrap().current().is_none());
     }
 
     #[tokio::test]
@@ -268,15 +268,15 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("own.json");
         let store = LocalConfigStore::open(path.clone()).unwrap();
-        let fake_loop = bring(&store, Ok(()));
-        store.give(own("version: 1")).await.unwrap();
+        let fake_loop = spawn_fake_loop(&store, Ok(()));
+        store.apply(local_config("version: 1")).await.unwrap();
         fake_loop.await.unwrap();
-        let fake_loop = bring(&store, Err("a port is taken".into()));
-        let error = store.give(own("version: 1 # b")).await.unwrap_err();
+        let fake_loop = spawn_fake_loop(&store, Err("a port is taken".into()));
+        let error = store.apply(local_config("version: 1 # b")).await.unwrap_err();
         fake_loop.await.unwrap();
         assert!(error.to_string().contains("a port is taken"), "{error}");
         for store in [store, LocalConfigStore::open(path).unwrap()] {
-            assert_eq!(store.newest().unwrap().spec, "version: 1");
+            assert_eq!(store.current().unwrap().spec, "version: 1");
         }
     }
 

@@ -2,7 +2,7 @@
 
 use std::path::Path;
 
-use hafleet_haproxy::{NodeFigures, OldProcess, RuntimeError};
+use hafleet_haproxy::{NodeTraffic, OldProcess, RuntimeError};
 use hafleet_model::Revision;
 use hafleet_state::Fleet;
 use tokio::sync::watch;
@@ -22,7 +22,7 @@ pub struct LocalNode {
     /// Recent reloads and pending reload requests.
     pub reloads: ReloadLog,
     pub metrics: ApplyMetrics,
-    pub last_seen: watch::Sender<LastSeen>,
+    pub observation: watch::Sender<ProxyObservation>,
 }
 
 impl LocalNode {
@@ -34,7 +34,7 @@ impl LocalNode {
             local_config,
             reloads: ReloadLog::open(data_dir.join("haproxy").join("reloads.json")),
             metrics: ApplyMetrics::default(),
-            last_seen: watch::Sender::default(),
+            observation: watch::Sender::default(),
         }
     }
 
@@ -43,15 +43,15 @@ impl LocalNode {
     ///
     /// # Errors
     /// Fails if HAProxy is running but does not respond.
-    pub async fn figures(&self) -> Result<NodeFigures, RuntimeError> {
-        let traffic = self.renderer.inspector.figures().await?;
-        Ok(traffic.with(&self.last_seen.borrow().old_processes))
+    pub async fn traffic(&self) -> Result<NodeTraffic, RuntimeError> {
+        let traffic = self.renderer.inspector.traffic().await?;
+        Ok(traffic.with_old_processes(&self.observation.borrow().old_processes))
     }
 }
 
 /// The last observed details of HAProxy that are too large or change too often for gossip.
 #[derive(Debug, Clone, Default)]
-pub struct LastSeen {
+pub struct ProxyObservation {
     /// Old processes that are still draining connections, oldest first.
     pub old_processes: Vec<OldProcess>,
     /// External changes to HAProxy that the agent detected and reverted.

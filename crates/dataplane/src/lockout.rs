@@ -50,13 +50,13 @@ impl LockoutGuard {
             .find(|caller| network.contains(caller.to_canonical()));
         too_wide(network, WIDEST_BLOCK)
             .or_else(|| caller.map(|caller| format!("you are connecting from {caller}")))
-            .or_else(|| self.protected(network))
+            .or_else(|| self.protected_reason(network))
     }
 
     /// Parses the deny list `text`, and skips dangerous entries unless the `previous` version of the list has them too.
     pub fn parse_deny_list(&self, text: &str, previous: &str) -> NetworkList {
         let previous: LazyCell<BTreeSet<_>, _> =
-            LazyCell::new(|| NetworkList::first_words(previous).collect());
+            LazyCell::new(|| NetworkList::leading_networks(previous).collect());
         NetworkList::parse_guarded(text, |network| {
             let objection = self.objection_to_entry(network)?;
             (!previous.contains(&network)).then_some(objection)
@@ -65,17 +65,17 @@ impl LockoutGuard {
 
     /// Describes the first dangerous entry of the plain deny list `text`.
     pub(crate) fn warning(&self, text: &str) -> Option<String> {
-        NetworkList::first_words(text).find_map(|network| {
+        NetworkList::leading_networks(text).find_map(|network| {
             let objection = self.objection_to_entry(network)?;
             Some(format!("{network} is denied, although {objection}"))
         })
     }
 
     fn objection_to_entry(&self, network: Network) -> Option<String> {
-        too_wide(network, WIDEST_LIST_ENTRY).or_else(|| self.protected(network))
+        too_wide(network, WIDEST_LIST_ENTRY).or_else(|| self.protected_reason(network))
     }
 
-    fn protected(&self, network: Network) -> Option<String> {
+    fn protected_reason(&self, network: Network) -> Option<String> {
         if network.contains_all_of_ipv4() {
             return Some("it contains all IPv4 clients".to_owned());
         }

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use hafleet_kit::Step;
-use hafleet_model::report::Change;
+use hafleet_model::report::ApplyMethod;
 use parking_lot::Mutex;
 
 /// Counters that the control loop updates and the metrics exporters read. Clones share the same state.
@@ -14,39 +14,39 @@ pub struct ApplyMetrics(Arc<Mutex<Counts>>);
 
 #[derive(Debug, Default)]
 struct Counts {
-    by_change: BTreeMap<&'static str, Counted>,
+    by_change: BTreeMap<&'static str, ChangeTotals>,
     by_step: BTreeMap<&'static str, Duration>,
     drift: u64,
 }
 
 /// The totals for one kind of change.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
-pub struct Counted {
-    pub done: u64,
+pub struct ChangeTotals {
+    pub succeeded: u64,
     pub failed: u64,
     /// The total duration of all attempts.
-    pub took: Duration,
+    pub duration: Duration,
 }
 
 impl ApplyMetrics {
     /// Records one apply attempt. Attempts with nothing to change are ignored.
-    pub(crate) fn tried(&self, change: Change, succeeded: bool, duration: Duration) {
-        if change == Change::Nothing {
+    pub(crate) fn record_attempt(&self, change: ApplyMethod, succeeded: bool, duration: Duration) {
+        if change == ApplyMethod::Nothing {
             return;
         }
         let mut counts = self.0.lock();
         let totals = counts.by_change.entry(change.as_str()).or_default();
         match succeeded {
-            true => totals.done += 1,
+            true => totals.succeeded += 1,
             false => totals.failed += 1,
         }
-        totals.took += duration;
+        totals.duration += duration;
     }
 
-    pub(crate) fn took(&self, steps: &[Step]) {
+    pub(crate) fn record_steps(&self, steps: &[Step]) {
         let mut counts = self.0.lock();
         for step in steps {
-            *counts.by_step.entry(step.name).or_default() += step.took;
+            *counts.by_step.entry(step.name).or_default() += step.duration;
         }
     }
 
@@ -56,13 +56,13 @@ impl ApplyMetrics {
     }
 
     /// Counts external changes that the agent reverted.
-    pub(crate) fn corrected(&self, drift: usize) {
+    pub(crate) fn record_drift(&self, drift: usize) {
         let mut counts = self.0.lock();
         counts.drift = counts.drift.saturating_add(drift as u64);
     }
 
     /// Returns the totals for each kind of change that has occurred.
-    pub fn counted(&self) -> BTreeMap<&'static str, Counted> {
+    pub fn totals(&self) -> BTreeMap<&'static str, ChangeTotals> {
         self.0.lock().by_change.clone()
     }
 

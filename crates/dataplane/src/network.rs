@@ -8,9 +8,9 @@ use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, UdpSocket};
 pub fn machine_addresses() -> BTreeSet<IpAddr> {
     let read = |file| fs::read_to_string(file).unwrap_or_default();
     let (ipv4, ipv6) = (read("/proc/net/fib_trie"), read("/proc/net/if_inet6"));
-    let ipv4 = of_routes(&ipv4).into_iter();
+    let ipv4 = parse_fib_trie(&ipv4).into_iter();
     let ipv4 = ipv4.filter(|ipv4| !ipv4.is_loopback() && !ipv4.is_link_local());
-    let ipv6 = of_interfaces(&ipv6).into_iter();
+    let ipv6 = parse_if_inet6(&ipv6).into_iter();
     let ipv6 = ipv6.filter(|ipv6| !ipv6.is_loopback() && !ipv6.is_unicast_link_local());
     ipv4.map(IpAddr::from)
         .chain(ipv6.map(IpAddr::from))
@@ -24,10 +24,10 @@ impl Networks {
     /// Reads the networks from `/proc/net`.
     pub fn read() -> Self {
         let read = |file| fs::read_to_string(file).unwrap_or_default();
-        Self::of(&read("/proc/net/route"), &read("/proc/net/if_inet6"))
+        Self::parse(&read("/proc/net/route"), &read("/proc/net/if_inet6"))
     }
 
-    fn of(routes: &str, interfaces: &str) -> Self {
+    fn parse(routes: &str, interfaces: &str) -> Self {
         let ipv4 = routes.lines().filter_map(|line| {
             let fields: Vec<_> = line.split_whitespace().collect();
             let [name, destination, gateway, .., mask, _, _, _] = *fields.as_slice() else {
@@ -83,7 +83,7 @@ impl Networks {
 }
 
 /// Extracts the local IPv4 addresses, which are the `/32 host LOCAL` leaves of `/proc/net/fib_trie`.
-fn of_routes(tree: &str) -> Vec<Ipv4Addr> {
+fn parse_fib_trie(tree: &str) -> Vec<Ipv4Addr> {
     let (mut leaf, mut local) = (None::<Ipv4Addr>, Vec::new());
     for line in tree.lines().map(str::trim) {
         match line.strip_prefix("|-- ") {
@@ -96,7 +96,7 @@ fn of_routes(tree: &str) -> Vec<Ipv4Addr> {
 }
 
 /// Extracts the IPv6 addresses from `/proc/net/if_inet6`, where each line starts with one in hexadecimal.
-fn of_interfaces(table: &str) -> Vec<Ipv6Addr> {
+fn parse_if_inet6(table: &str) -> Vec<Ipv6Addr> {
     let fields = table.lines().filter_map(|line| line.split(' ').next());
     let addresses = fields.filter_map(|field| u128::from_str_radix(field, 16).ok());
     addresses.map(Ipv6Addr::from_bits).collect()
@@ -132,7 +132,7 @@ mod tests {
         let interfaces = "20010db8000000000000000000000007 04 40 00 82     eth2\n\
                           20010db800000001000000000000000a 04 80 00 a2     eth3\n\
                           00000000000000000000000000000001 01 80 10 80       lo\n";
-        let networks = Networks::of(routes, interfaces);
+        let networks = Networks::parse(routes, interfaces);
         for (address, interface) in [
             ("192.0.2.10", Some("eth0")),
             ("192.0.2.130", Some("eth1")),
@@ -151,10 +151,10 @@ mod tests {
     #[test]
     fn parses_addresses_from_proc_net() {
         let tree = "Local:\n  +-- 0.0.0.0/0 3 0 5\n     |-- 192.0.2.0\n        /24 link UNICAST\n     |-- 192.0.2.2\n        /32 host LOCAL\n     |-- 192.0.2.255\n        /32 link BROADCAST\n";
-        assert_eq!(of_routes(tree), [Ipv4Addr::new(192, 0, 2, 2)]);
+        assert_eq!(parse_fib_trie(tree), [Ipv4Addr::new(192, 0, 2, 2)]);
         let table = "20010db8000000000000000000000007 04 40 00 82     eth0\n?\n";
         let expected: Ipv6Addr = "2001:db8::7".parse().unwrap();
-        assert_eq!(of_interfaces(table), [expected]);
+        assert_eq!(parse_if_inet6(table), [expected]);
         assert!(
             machine_addresses()
                 .iter()

@@ -16,8 +16,8 @@ use serde::{Deserialize, Serialize};
 use tokio::sync::watch;
 use tokio::time::Instant;
 
-const KEPT: usize = 100;
-const VERSION: u32 = 1;
+const MAX_LOG_ENTRIES: usize = 100;
+const FORMAT_VERSION: u32 = 1;
 /// The maximum jitter, as a fraction of the interval.
 const JITTER: f64 = 0.2;
 
@@ -60,7 +60,7 @@ impl From<Reload> for v1::Reload {
 
 /// The on-disk format of the log.
 #[derive(Debug, Serialize, Deserialize)]
-struct Written {
+struct ReloadLogFile {
     version: u32,
     reloads: VecDeque<Reload>,
 }
@@ -71,7 +71,7 @@ pub struct ReloadLog {
     file: PathBuf,
     reloads: watch::Sender<VecDeque<Reload>>,
     /// The total number of reload requests.
-    asked: watch::Sender<u64>,
+    requests: watch::Sender<u64>,
 }
 
 impl ReloadLog {
@@ -84,12 +84,12 @@ impl ReloadLog {
         Self {
             reloads: watch::Sender::new(reloads),
             file,
-            asked: watch::Sender::default(),
+            requests: watch::Sender::default(),
         }
     }
 
     /// Forces a reload, and returns the record of the next reload when it finishes.
-    pub async fn ask(&self) -> Reload {
+    pub async fn request_and_wait(&self) -> Reload {
         let mut reloads = self.reloads.subscribe();
         self.request();
         let changed = reloads.changed().await;
@@ -102,12 +102,12 @@ impl ReloadLog {
 
     /// Forces a reload without waiting for it.
     pub fn request(&self) {
-        self.asked.send_modify(|count| *count += 1);
+        self.requests.send_modify(|count| *count += 1);
     }
 
     /// Subscribes to the total number of reload requests.
-    pub fn asked(&self) -> watch::Receiver<u64> {
-        self.asked.subscribe()
+    pub fn watch_requests(&self) -> watch::Receiver<u64> {
+        self.requests.subscribe()
     }
 
     /// Assigns the next ID to `reload`, appends it and persists the log.
@@ -115,12 +115,12 @@ impl ReloadLog {
         self.reloads.send_modify(|reloads| {
             let id = reloads.back().map_or(1, |last| last.id.saturating_add(1));
             reloads.push_back(Reload { id, ..reload });
-            while reloads.len() > KEPT {
+            while reloads.len() > MAX_LOG_ENTRIES {
                 reloads.pop_front();
             }
         });
-        let contents = Written {
-            version: VERSION,
+        let contents = ReloadLogFile {
+            version: FORMAT_VERSION,
             reloads: self.reloads.borrow().clone(),
         };
         if let Err(error) = write(&self.file, &contents) {
@@ -134,57 +134,57 @@ impl ReloadLog {
 }
 
 fn read(file: &Path) -> std::io::Result<VecDeque<Reload>> {
-    let contents: Written = match std::fs::read(file) {
+    let contents: ReloadLogFile = match std::fs::read(file) {
         Err(error) if error.kind() == std::io::ErrorKind::NotFound => return Ok(VecDeque::new()),
         text => serde_json::from_slice(&text?)?,
     };
     match contents.version {
-        VERSION => Ok(contents.reloads),
+        FORMAT_VERSION => Ok(contents.reloads),
         version => Err(std::io::Error::other(format!("unsupported format version {version}"))),
     }
 }
 
-fn write(path: &Path, contents: &Written) -> std::io::Result<()> {
+fn write(path: &Path, contents: &ReloadLogFile) -> std::io::Result<()> {
     file::write(path, &serde_json::to_vec(contents)?, file::PRIVATE)
 }
 
 /// Enforces the minimum interval between reloads.
 #[derive(Debug)]
-pub struct ReloadPace {
+pub struct ReloadLimiter {
     interval: Duration,
     not_before: Option<Instant>,
     /// The time by which the previous process has transferred its stick tables to the new one.
-    taught: Option<Instant>,
+    tables_synced_at: Option<Instant>,
 }
 
-impl ReloadPace {
+impl ReloadLimiter {
     /// Creates a limiter that allows at most one reload per `interval`.
     pub fn new(interval: Duration) -> Self {
         Self {
             interval,
             not_before: None,
-            taught: None,
+            tables_synced_at: None,
         }
     }
 
     /// Returns the earliest time for the next reload, or `None` if it may start at `now`.
-    pub fn wait(&self, now: Instant) -> Option<Instant> {
+    pub fn deferred_until(&self, now: Instant) -> Option<Instant> {
         self.not_before.filter(|not_before| *not_before > now)
     }
 
     /// Like [`Self::deferred_until`], for a reload that replaces a canary's candidate. It waits only for the stick
     /// table transfer.
-    pub(crate) fn wait_to_go_back(&self, now: Instant) -> Option<Instant> {
-        self.taught.filter(|synced_at| *synced_at > now)
+    pub(crate) fn rollback_deferred_until(&self, now: Instant) -> Option<Instant> {
+        self.tables_synced_at.filter(|synced_at| *synced_at > now)
     }
 
     /// Records a reload that started at `now`. The next one waits for at least `table_sync_timeout`. `random`, between
     /// 0 and 1, determines the jitter.
-    pub(crate) fn reloaded(&mut self, now: Instant, table_sync_timeout: Duration, random: f64) {
+    pub(crate) fn record_reload(&mut self, now: Instant, table_sync_timeout: Duration, random: f64) {
         let interval = self.interval.max(table_sync_timeout);
         let jitter = interval.mul_f64(JITTER * random.clamp(0.0, 1.0));
         self.not_before = Some(now + interval + jitter);
-        self.taught = Some(now + table_sync_timeout);
+        self.tables_synced_at = Some(now + table_sync_timeout);
     }
 }
 
@@ -240,16 +240,16 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn reloads_respect_minimum_interval() {
-        let mut limiter = ReloadPace::new(Duration::from_secs(2));
+        let mut limiter = ReloadLimiter::new(Duration::from_secs(2));
         let now = Instant::now();
-        assert_eq!(limiter.wait(now), None);
-        limiter.reloaded(now, Duration::ZERO, 0.5);
-        assert_eq!(limiter.wait(now), Some(now + Duration::from_millis(2_200)));
-        assert_eq!(limiter.wait_to_go_back(now), None);
-        assert_eq!(limiter.wait(now + Duration::from_millis(2_200)), None);
+        assert_eq!(limiter.deferred_until(now), None);
+        limiter.record_reload(now, Duration::ZERO, 0.5);
+        assert_eq!(limiter.deferred_until(now), Some(now + Duration::from_millis(2_200)));
+        assert_eq!(limiter.rollback_deferred_until(now), None);
+        assert_eq!(limiter.deferred_until(now + Duration::from_millis(2_200)), None);
         let table_sync_timeout = Duration::from_secs(6);
-        limiter.reloaded(now, table_sync_timeout, 0.0);
-        assert_eq!(limiter.wait(now), Some(now + table_sync_timeout));
-        assert_eq!(limiter.wait_to_go_back(now), Some(now + table_sync_timeout));
+        limiter.record_reload(now, table_sync_timeout, 0.0);
+        assert_eq!(limiter.deferred_until(now), Some(now + table_sync_timeout));
+        assert_eq!(limiter.rollback_deferred_until(now), Some(now + table_sync_timeout));
     }
 }

@@ -5,12 +5,12 @@ use std::sync::Arc;
 
 use hafleet_api::Failure;
 use hafleet_cluster::View;
-use hafleet_haproxy::dry_run::{self, Subject, Way};
-use hafleet_haproxy::elb::places::misplaced;
-use hafleet_haproxy::render::GivenFile;
-use hafleet_haproxy::{CheckError, Inspector, Plan, Rendered};
-use hafleet_kit::occupy;
-use hafleet_model::spec::{self, Finding, Findings, LoadedSpec, RouteTest, Standing};
+use hafleet_haproxy::dry_run::{self, DryRunInput, RouteTrace};
+use hafleet_haproxy::elb::instances::invalid_instances;
+use hafleet_haproxy::render::RenderedSpecFile;
+use hafleet_haproxy::{CheckError, Inspector, Plan, RenderedConfig};
+use hafleet_kit::block_in_place;
+use hafleet_model::spec::{self, Diagnostic, Diagnostics, LoadedSpec, RouteTest, SpecPermission};
 use hafleet_model::{Endpoints, Spec, with_causes};
 use hafleet_state::Features;
 
@@ -25,7 +25,7 @@ pub enum SpecOrigin {
     /// A spec from the fleet's history. The checks for proposals are skipped.
     Stored,
     /// A proposal from a caller with this permission.
-    Proposed(Standing),
+    Proposed(SpecPermission),
     /// A proposal from a caller who may apply it and has chosen to skip its routing tests.
     Untested,
 }
@@ -35,14 +35,14 @@ impl SpecOrigin {
     pub fn to_apply(skip_tests: bool) -> Self {
         match skip_tests {
             true => Self::Untested,
-            false => Self::Proposed(Standing::MayApply),
+            false => Self::Proposed(SpecPermission::Apply),
         }
     }
 
     /// Returns the permission that determines what HAProxy may read in the sandbox.
-    fn standing(self) -> Standing {
+    fn permission(self) -> SpecPermission {
         match self {
-            Self::Stored | Self::Untested => Standing::MayApply,
+            Self::Stored | Self::Untested => SpecPermission::Apply,
             Self::Proposed(permission) => permission,
         }
     }
@@ -64,26 +64,26 @@ impl Renderer {
         let current = self.fleet.specs.newest();
         let current = current.as_ref().map(|current| &current.spec);
         if origin != SpecOrigin::Stored {
-            occupy(|| spec::examine(&loaded, origin.standing(), current))
+            block_in_place(|| spec::check_proposal(&loaded, origin.permission(), current))
                 .map_err(Failure::InvalidSpec)?;
-            advice = spec::advice(&loaded.spec, current);
+            advice = spec::hash_type_warnings(&loaded.spec, current);
             let view = self.fleet.view();
             advice.extend(vip_checks::warnings(&loaded.spec, current, &view));
-            advice.extend(occupy(|| lockouts(&loaded.spec, current, &view)));
-            let errors = vip_checks::faults(&loaded.spec, &view).into_iter();
+            advice.extend(block_in_place(|| lockout_warnings(&loaded.spec, current, &view)));
+            let errors = vip_checks::errors(&loaded.spec, &view).into_iter();
             let errors: Vec<_> = errors.map(|diagnostic| loaded.locate(diagnostic)).collect();
             if !errors.is_empty() {
-                return Err(Failure::InvalidSpec(Findings(errors)));
+                return Err(Failure::InvalidSpec(Diagnostics(errors)));
             }
         }
-        let synced = self.certificates.bring();
+        let synced = self.certificates.sync();
         synced.map_err(|error| Failure::Internal(with_causes(&error)))?;
-        let overrides = ServerOverrides::from(&self.fleet.overrides.holding());
-        let mut rendered = occupy(|| self.rendered(loaded, origin.standing(), &overrides))?;
-        if origin.standing() == Standing::MayLook {
+        let overrides = ServerOverrides::from(&self.fleet.overrides.unexpired());
+        let mut rendered = block_in_place(|| self.render_loaded(loaded, origin.permission(), &overrides))?;
+        if origin.permission() == SpecPermission::Preview {
             rendered.check_evaluated_files(current)?;
         }
-        rendered.is_tested = matches!(origin, SpecOrigin::Proposed(_));
+        rendered.enforces_tests = matches!(origin, SpecOrigin::Proposed(_));
         let advice = rendered.locate(advice);
         rendered.warnings.extend(advice);
         Ok(rendered)
@@ -103,39 +103,39 @@ impl Renderer {
         self.current().into_iter().chain(candidate)
     }
 
-    fn rendered(
+    fn render_loaded(
         &self,
         loaded: Arc<LoadedSpec>,
-        permission: Standing,
+        permission: SpecPermission,
         overrides: &ServerOverrides,
     ) -> Result<RenderedSpec, Failure> {
         let render = |spec| self.compose(&loaded, spec, overrides);
         let addresses = self.resolver.known();
         let static_spec = self.with_endpoints(&loaded, &Endpoints::default(), &addresses);
         let without_endpoints = render(static_spec.clone()).map_err(Failure::InvalidSpec)?;
-        let discovered = self.fleet.endpoints.newest().found;
+        let discovered = self.fleet.endpoints.newest().readable;
         let has_endpoints = *discovered.endpoints != Endpoints::default();
         let merged_spec = has_endpoints.then(|| self.with_endpoints(&loaded, &discovered.endpoints, &addresses));
         let (spec, rendered, without_endpoints, endpoints_warning) = match merged_spec.filter(|spec| *spec != static_spec) {
             None => (static_spec, without_endpoints, None, None),
             Some(spec) => match render(spec.clone()) {
                 Ok(rendered) => (spec, rendered, Some(without_endpoints), None),
-                Err(diagnostics) => (spec, without_endpoints, None, Some(of_endpoints(&diagnostics))),
+                Err(diagnostics) => (spec, without_endpoints, None, Some(endpoints_conflict_warning(&diagnostics))),
             },
         };
         let mut warnings = addresses.agents.warnings(&loaded.spec);
         warnings.extend(self.shared_limits.warnings(&loaded.spec));
-        let misplaced = misplaced(&loaded.spec, &discovered.endpoints, &addresses).into_iter();
-        warnings.extend(misplaced.map(|item| Finding::new("load_balancers", item.to_string())));
+        let misplaced = invalid_instances(&loaded.spec, &discovered.endpoints, &addresses).into_iter();
+        warnings.extend(misplaced.map(|item| Diagnostic::new("load_balancers", item.to_string())));
         let warnings = warnings.into_iter().map(|diagnostic| loaded.locate(diagnostic));
         let warnings = endpoints_warning.into_iter().chain(warnings).collect();
         Ok(RenderedSpec {
-            standing: permission,
-            is_tested: false,
+            permission,
+            enforces_tests: false,
             loaded,
             spec,
             rendered,
-            alone: without_endpoints,
+            without_endpoints,
             warnings,
         })
     }
@@ -144,31 +144,31 @@ impl Renderer {
 /// A valid spec and its configuration for this node.
 pub struct RenderedSpec {
     /// The permission that determines what HAProxy may read in the sandbox.
-    pub standing: Standing,
+    pub permission: SpecPermission,
     /// Whether the spec's routing tests must pass.
-    pub is_tested: bool,
+    pub enforces_tests: bool,
     loaded: Arc<LoadedSpec>,
     /// The spec, merged with discovered servers and services.
     pub spec: Spec,
-    rendered: Rendered,
+    rendered: RenderedConfig,
     /// The configuration without discovered endpoints, or `None` if it equals `rendered`.
-    alone: Option<Rendered>,
+    without_endpoints: Option<RenderedConfig>,
     /// The warnings found before HAProxy's check, such as a conflict with the discovered endpoints.
-    warnings: Vec<Finding>,
+    warnings: Vec<Diagnostic>,
 }
 
 impl RenderedSpec {
-    pub fn rendered(&self) -> &Rendered {
+    pub fn rendered(&self) -> &RenderedConfig {
         &self.rendered
     }
 
     /// Rejects the spec if it changes a file that HAProxy does not treat as plain data.
     fn check_evaluated_files(&self, current: Option<&Spec>) -> Result<(), Failure> {
-        let renderings = [&self.rendered].into_iter().chain(&self.alone);
-        let files = renderings.flat_map(Rendered::given);
+        let renderings = [&self.rendered].into_iter().chain(&self.without_endpoints);
+        let files = renderings.flat_map(RenderedConfig::spec_files);
         let evaluated: BTreeSet<_> = files
             .filter(|file| !file.is_data())
-            .map(GivenFile::name)
+            .map(RenderedSpecFile::name)
             .collect();
         spec::check_evaluated_files(&self.loaded, current, |name| evaluated.contains(name))
             .map_err(Failure::InvalidSpec)
@@ -181,15 +181,15 @@ impl RenderedSpec {
 
     /// Validates the configuration with HAProxy and returns all warnings. An error that only the endpoints cause
     /// becomes a warning.
-    pub async fn check(&self, inspector: &Inspector) -> Result<Vec<Finding>, Failure> {
+    pub async fn check(&self, inspector: &Inspector) -> Result<Vec<Diagnostic>, Failure> {
         let mut warnings = self.warnings.clone();
-        let permission = self.standing;
+        let permission = self.permission;
         let result = inspector.check_for(&self.rendered, permission).await;
-        let result = match (result, &self.alone) {
+        let result = match (result, &self.without_endpoints) {
             (Err(CheckError::Invalid(diagnostics)), Some(without_endpoints)) => {
                 let result = inspector.check_for(without_endpoints, permission).await;
                 if result.is_ok() {
-                    warnings.push(of_endpoints(&diagnostics));
+                    warnings.push(endpoints_conflict_warning(&diagnostics));
                 }
                 result
             }
@@ -201,26 +201,26 @@ impl RenderedSpec {
                 Ok(warnings)
             }
             Err(CheckError::Invalid(diagnostics)) => {
-                Err(Failure::InvalidSpec(Findings(self.locate(diagnostics.0))))
+                Err(Failure::InvalidSpec(Diagnostics(self.locate(diagnostics.0))))
             }
             Err(error) => Err(Failure::Internal(with_causes(&error))),
         }
     }
 
     /// Traces the route of each request in `tests`, in order. An entry is an error if its request could not be sent.
-    pub async fn ways(
+    pub async fn trace_routes(
         &self,
         inspector: &Inspector,
         tests: &[RouteTest],
-    ) -> Result<Vec<Result<Way, String>>, Failure> {
+    ) -> Result<Vec<Result<RouteTrace, String>>, Failure> {
         let locate = |diagnostic| self.loaded.locate(diagnostic);
-        match inspector.ways(self.subject(), tests).await {
+        match inspector.trace_routes(self.subject(), tests).await {
             Ok(traces) => Ok(traces
                 .into_iter()
-                .map(|trace| trace.map(|trace| trace.located(locate)))
+                .map(|trace| trace.map(|trace| trace.with_line_numbers(locate)))
                 .collect()),
             Err(CheckError::Invalid(diagnostics)) => {
-                Err(Failure::InvalidSpec(Findings(self.locate(diagnostics.0))))
+                Err(Failure::InvalidSpec(Diagnostics(self.locate(diagnostics.0))))
             }
             Err(error) => Err(Failure::Internal(with_causes(&error))),
         }
@@ -230,49 +230,49 @@ impl RenderedSpec {
     /// servers.
     pub fn needs_tests(&self, current: Option<&Spec>) -> bool {
         let spec = &self.loaded.spec;
-        self.is_tested
+        self.enforces_tests
             && !spec.tests.is_empty()
-            && !current.is_some_and(|current| spec.is_like_but_for_servers(current))
+            && !current.is_some_and(|current| spec.eq_ignoring_servers(current))
     }
 
     /// Runs the spec's routing tests with HAProxy, if they are enforced. Returns the rules that no test covers.
     ///
     /// # Errors
     /// Returns a diagnostic for each failed test.
-    pub async fn test(&self, inspector: &Inspector) -> Result<Vec<Finding>, Failure> {
+    pub async fn test(&self, inspector: &Inspector) -> Result<Vec<Diagnostic>, Failure> {
         let tests = &self.loaded.spec.tests;
-        if tests.is_empty() || !self.is_tested {
+        if tests.is_empty() || !self.enforces_tests {
             return Ok(Vec::new());
         }
-        match self.judge(inspector).await? {
+        match self.run_tests(inspector).await? {
             (failures, uncovered) if failures.is_empty() => Ok(uncovered),
-            (failures, _) => Err(Failure::InvalidSpec(Findings(failures))),
+            (failures, _) => Err(Failure::InvalidSpec(Diagnostics(failures))),
         }
     }
 
     /// Runs the routing tests even if they are not enforced. Returns the failures and the rules that no test covers.
-    pub async fn judge(
+    pub async fn run_tests(
         &self,
         inspector: &Inspector,
-    ) -> Result<(Vec<Finding>, Vec<Finding>), Failure> {
+    ) -> Result<(Vec<Diagnostic>, Vec<Diagnostic>), Failure> {
         let tests = &self.loaded.spec.tests;
-        let traces = self.ways(inspector, tests).await?;
-        let failures = self.locate(dry_run::faults(tests, &traces));
-        let uncovered = dry_run::unreached(self.subject(), &traces);
+        let traces = self.trace_routes(inspector, tests).await?;
+        let failures = self.locate(dry_run::failed_tests(tests, &traces));
+        let uncovered = dry_run::uncovered_rules(self.subject(), &traces);
         Ok((failures, self.locate(uncovered)))
     }
 
-    fn subject(&self) -> Subject<'_> {
-        Subject {
+    fn subject(&self) -> DryRunInput<'_> {
+        DryRunInput {
             rendered: &self.rendered,
             frontends: &self.spec.frontends,
-            standing: self.standing,
+            permission: self.permission,
         }
     }
 
     /// Returns all warnings if the result of HAProxy's check is cached.
-    pub fn known_warnings(&self, inspector: &Inspector) -> Option<Vec<Finding>> {
-        let cached = inspector.known_warnings(&self.rendered)?;
+    pub fn cached_warnings(&self, inspector: &Inspector) -> Option<Vec<Diagnostic>> {
+        let cached = inspector.cached_warnings(&self.rendered)?;
         let warnings = self.warnings.iter().cloned();
         Some(warnings.chain(self.locate(cached)).collect())
     }
@@ -284,19 +284,19 @@ impl RenderedSpec {
     }
 
     /// Returns whether this spec has a listener that `current` does not have.
-    pub fn binds_more_than(&self, current: Option<&Self>) -> bool {
+    pub fn adds_listeners_to(&self, current: Option<&Self>) -> bool {
         let existing = current.map_or(&[][..], |current| current.rendered.listeners());
         let mut desired = self.rendered.listeners().iter();
         desired.any(|listener| !existing.contains(listener))
     }
 
     /// Returns a diagnostic for each new listener whose port another program on this machine uses.
-    pub fn taken_ports(&self, inspector: &Inspector, current: Option<&Self>) -> Vec<Finding> {
+    pub fn port_conflicts(&self, inspector: &Inspector, current: Option<&Self>) -> Vec<Diagnostic> {
         let existing = current.map_or(&[][..], |current| current.rendered.listeners());
-        self.locate(inspector.taken_ports(&self.rendered, existing))
+        self.locate(inspector.port_conflicts(&self.rendered, existing))
     }
 
-    fn locate(&self, diagnostics: Vec<Finding>) -> Vec<Finding> {
+    fn locate(&self, diagnostics: Vec<Diagnostic>) -> Vec<Diagnostic> {
         diagnostics
             .into_iter()
             .map(|diagnostic| self.loaded.locate(diagnostic))
@@ -305,7 +305,7 @@ impl RenderedSpec {
 }
 
 /// Warns about the new and changed deny lists of `spec` that lock out all clients, a node or a trusted proxy.
-fn lockouts(spec: &Spec, current: Option<&Spec>, view: &View) -> Vec<Finding> {
+fn lockout_warnings(spec: &Spec, current: Option<&Spec>, view: &View) -> Vec<Diagnostic> {
     let guard = LockoutGuard::new(view, Some(spec));
     let stored_lists = current.map(Spec::deny_lists).unwrap_or_default();
     let warning = |name: &str| {
@@ -314,7 +314,7 @@ fn lockouts(spec: &Spec, current: Option<&Spec>, view: &View) -> Vec<Finding> {
         if stored_lists.contains(name) && stored == Some(file) {
             return None;
         }
-        Some(Finding::new(
+        Some(Diagnostic::new(
             format!("files.{name}"),
             guard.warning(file.text()?)?,
         ))
@@ -323,9 +323,9 @@ fn lockouts(spec: &Spec, current: Option<&Spec>, view: &View) -> Vec<Finding> {
 }
 
 /// Builds the warning for discovered endpoints that conflict with the spec. The spec itself remains valid.
-fn of_endpoints(diagnostics: &Findings) -> Finding {
+fn endpoints_conflict_warning(diagnostics: &Diagnostics) -> Diagnostic {
     let message = format!(
         "the discovered endpoints conflict with this spec, so nodes would keep their current endpoints: {diagnostics}"
     );
-    Finding::new("", message)
+    Diagnostic::new("", message)
 }

@@ -2,9 +2,9 @@
 
 use std::path::Path;
 
-use hafleet_haproxy::elb::places::{self, Known};
-use hafleet_haproxy::{Inspector, Rendered};
-use hafleet_model::spec::{BindAddress, Findings, LoadedSpec};
+use hafleet_haproxy::elb::instances::{self, AddressContext};
+use hafleet_haproxy::{Inspector, RenderedConfig};
+use hafleet_model::spec::{BindAddress, Diagnostics, LoadedSpec};
 use hafleet_model::{Endpoints, Spec};
 use hafleet_state::Fleet;
 
@@ -65,10 +65,10 @@ impl Renderer {
         &self,
         loaded: &LoadedSpec,
         endpoints: &Endpoints,
-        addresses: &Known,
+        addresses: &AddressContext,
     ) -> Spec {
         let zone = self.inspector.node().zone.as_deref();
-        let mut spec = places::compose(&loaded.spec, endpoints, zone, addresses);
+        let mut spec = instances::compose(&loaded.spec, endpoints, zone, addresses);
         if self.shares_machine {
             let binds = spec.frontends.iter_mut();
             let binds = binds.flat_map(|frontend| &mut frontend.binds);
@@ -89,15 +89,15 @@ impl Renderer {
         loaded: &LoadedSpec,
         mut spec: Spec,
         overrides: &ServerOverrides,
-    ) -> Result<Rendered, Findings> {
-        overrides.weigh(&mut spec);
+    ) -> Result<RenderedConfig, Diagnostics> {
+        overrides.apply_weights(&mut spec);
         self.shared_limits.divide(&mut spec);
-        self.lists.bring(&mut spec);
+        self.lists.embed_in(&mut spec);
         let mut rendered = self.inspector.render(spec).map_err(|error| {
             let diagnostics = error.0.0.into_iter().map(|diagnostic| loaded.locate(diagnostic));
-            Findings(diagnostics.collect())
+            Diagnostics(diagnostics.collect())
         })?;
-        overrides.ask_states(&mut rendered);
+        overrides.apply_states(&mut rendered);
         Ok(rendered)
     }
 }

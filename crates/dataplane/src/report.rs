@@ -2,14 +2,14 @@
 
 use hafleet_cluster::View;
 use hafleet_model::Revision;
-use hafleet_model::report::{ApplyState, Tries};
+use hafleet_model::report::{ApplyState, CanaryState};
 
 /// The maximum length of an error in gossip.
 const MAX_REASON_BYTES: usize = 800;
 
 /// Returns `state` as reported to other nodes. A node with a local configuration reports no applied revision.
-pub(crate) fn told(state: &ApplyState) -> ApplyState {
-    let is_fleet_revision = |revision: &Revision| *revision != Revision::OWN;
+pub(crate) fn reported_apply_state(state: &ApplyState) -> ApplyState {
+    let is_fleet_revision = |revision: &Revision| *revision != Revision::LOCAL;
     match state {
         ApplyState::Applying { revision }
         | ApplyState::Applied { revision, .. }
@@ -50,17 +50,17 @@ pub(crate) fn shorten(reason: &str) -> String {
 }
 
 /// The running spec revision, endpoints revision, HAProxy PID and canary state of a node.
-pub type Runs = (
+pub type RunningState = (
     Option<Revision>,
     Option<Revision>,
     Option<u32>,
-    Option<Tries>,
+    Option<CanaryState>,
 );
 
 /// Returns the running state from this node's own report.
-pub fn runs(view: &View) -> Runs {
-    let report = view.own().map(|report| &report.report);
-    report.map_or_else(Runs::default, |report| {
+pub fn running_state(view: &View) -> RunningState {
+    let report = view.local_member().map(|report| &report.report);
+    report.map_or_else(RunningState::default, |report| {
         let pid = report.data_plane.pid;
         (
             report.apply.running(),
@@ -73,7 +73,7 @@ pub fn runs(view: &View) -> Runs {
 
 #[cfg(test)]
 mod tests {
-    use hafleet_model::report::Change;
+    use hafleet_model::report::ApplyMethod;
 
     use super::*;
 
@@ -82,20 +82,20 @@ mod tests {
         let spec = "2.5".parse().unwrap();
         let applied = |revision| ApplyState::Applied {
             revision,
-            change: Change::Reload,
+            change: ApplyMethod::Reload,
         };
         let failed = |revision, running| ApplyState::Failed {
             revision,
             error: "no".into(),
             running,
         };
-        assert_eq!(told(&applied(spec)), applied(spec));
-        assert_eq!(told(&applied(Revision::OWN)), ApplyState::Waiting);
+        assert_eq!(reported_apply_state(&applied(spec)), applied(spec));
+        assert_eq!(reported_apply_state(&applied(Revision::LOCAL)), ApplyState::Waiting);
         assert_eq!(
-            told(&failed(Revision::OWN, Some(spec))),
+            reported_apply_state(&failed(Revision::LOCAL, Some(spec))),
             ApplyState::Waiting
         );
-        assert_eq!(told(&failed(spec, Some(Revision::OWN))), failed(spec, None));
+        assert_eq!(reported_apply_state(&failed(spec, Some(Revision::LOCAL))), failed(spec, None));
     }
 
     #[test]

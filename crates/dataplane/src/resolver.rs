@@ -11,27 +11,27 @@ use std::time::Duration;
 use futures_util::future::join_all;
 use hafleet_cluster::{Cluster, View};
 use hafleet_haproxy::Inspector;
-use hafleet_haproxy::elb::places::{Known, host_names};
+use hafleet_haproxy::elb::instances::{AddressContext, host_names};
 use hafleet_model::{AgentPorts, Spec};
 use hafleet_query::{RowKind, Statistics};
-use hafleet_state::{Activation, Outcome, Pace, Reconcile, SpecCache};
+use hafleet_state::{Activation, Outcome, Schedule, Reconcile, SpecCache};
 use tokio::sync::watch;
 
 /// The interval and backoff for resolving host names again.
-pub const PACE: Pace = Pace::every_ms(30_000).backoff_ms(5_000, 30_000);
+pub const SCHEDULE: Schedule = Schedule::every_ms(30_000).backoff_ms(5_000, 30_000);
 
 /// How long a change waits for a host name to resolve.
-const LOOK_UP: Duration = Duration::from_secs(2);
+const LOOKUP_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// The address of each host name, or `None` if the name has never resolved.
-pub(crate) type Names = BTreeMap<String, Option<IpAddr>>;
+pub(crate) type HostAddresses = BTreeMap<String, Option<IpAddr>>;
 
 /// A cache of resolved host names. Clones share the same state.
 #[derive(Clone)]
 pub struct HostResolver {
     view: watch::Receiver<Arc<View>>,
     inspector: Inspector,
-    names: Arc<watch::Sender<Names>>,
+    names: Arc<watch::Sender<HostAddresses>>,
 }
 
 impl HostResolver {
@@ -44,37 +44,37 @@ impl HostResolver {
     }
 
     /// Returns the agents' ports and the addresses resolved so far.
-    pub fn known(&self) -> Known {
-        Known {
-            agents: agents(&self.view.borrow()),
+    pub fn known(&self) -> AddressContext {
+        AddressContext {
+            agents: agent_ports(&self.view.borrow()),
             names: self.names.borrow().clone(),
         }
     }
 
     /// Subscribes to changes in the resolved addresses.
-    pub(crate) fn changes(&self) -> watch::Receiver<Names> {
+    pub(crate) fn changes(&self) -> watch::Receiver<HostAddresses> {
         self.names.subscribe()
     }
 
     /// Resolves the host names in `spec` that are not cached yet.
-    pub async fn look_up(&self, spec: &Spec) {
+    pub async fn resolve_new(&self, spec: &Spec) {
         let mut names = host_names(spec);
         names.retain(|name| !self.names.borrow().contains_key(name));
-        self.renew(names).await;
+        self.refresh(names).await;
     }
 
     /// Resolves `names`. A name that fails keeps its previous address, which after an agent restart is read from the
     /// running HAProxy.
-    async fn renew(&self, names: BTreeSet<String>) {
+    async fn refresh(&self, names: BTreeSet<String>) {
         if names.is_empty() {
             return;
         }
-        let results = join_all(names.into_iter().map(look_up)).await;
+        let results = join_all(names.into_iter().map(resolve)).await;
         let mut cache = self.names.borrow().clone();
         let is_new_and_unresolved =
             |(name, addresses): &(String, Vec<IpAddr>)| addresses.is_empty() && !cache.contains_key(name);
         let running = match results.iter().any(is_new_and_unresolved) {
-            true => self.served().await,
+            true => self.running_addresses().await,
             false => BTreeMap::new(),
         };
         for (name, addresses) in results {
@@ -92,8 +92,8 @@ impl HostResolver {
     }
 
     /// Returns the addresses of the running HAProxy's servers, by server name.
-    async fn served(&self) -> BTreeMap<String, IpAddr> {
-        let response = self.inspector.words(RowKind::Server.mask(), false).await;
+    async fn running_addresses(&self) -> BTreeMap<String, IpAddr> {
+        let response = self.inspector.raw_stats(RowKind::Server.mask(), false).await;
         let page = response
             .ok()
             .flatten()
@@ -101,7 +101,7 @@ impl HostResolver {
         let Some(page) = page else {
             return BTreeMap::new();
         };
-        let rows = page.of(RowKind::Server);
+        let rows = page.rows_of_kind(RowKind::Server);
         let addresses = rows.filter_map(|row| {
             let address: SocketAddr = row.field("addr")?.parse().ok()?;
             Some((row.service().to_owned(), address.ip()))
@@ -111,13 +111,13 @@ impl HostResolver {
 }
 
 /// Returns the addresses on which the agents in `view` listen.
-pub fn agents(view: &View) -> AgentPorts {
-    AgentPorts::of(view.members.iter().map(|member| &*member.report))
+pub fn agent_ports(view: &View) -> AgentPorts {
+    AgentPorts::from_reports(view.members.iter().map(|member| &*member.report))
 }
 
 /// Resolves `name` and sorts its addresses with IPv4 first, as HAProxy prefers. Returns no addresses on failure.
-async fn look_up(name: String) -> (String, Vec<IpAddr>) {
-    let result = tokio::time::timeout(LOOK_UP, tokio::net::lookup_host((name.as_str(), 0))).await;
+async fn resolve(name: String) -> (String, Vec<IpAddr>) {
+    let result = tokio::time::timeout(LOOKUP_TIMEOUT, tokio::net::lookup_host((name.as_str(), 0))).await;
     let resolved = result.ok().and_then(Result::ok);
     let mut addresses: Vec<_> = resolved
         .into_iter()
@@ -130,13 +130,13 @@ async fn look_up(name: String) -> (String, Vec<IpAddr>) {
 
 /// Periodically resolves the host names in the fleet's spec.
 pub struct ResolverLoop {
-    places: HostResolver,
+    resolver: HostResolver,
     specs: SpecCache,
 }
 
 impl ResolverLoop {
     pub fn new(resolver: HostResolver, specs: SpecCache) -> Self {
-        Self { places: resolver, specs }
+        Self { resolver, specs }
     }
 }
 
@@ -145,15 +145,15 @@ impl Reconcile for ResolverLoop {
 
     async fn reconcile(&mut self, _: Activation) -> Outcome {
         let Some(spec) = self.specs.newest() else {
-            return Outcome::Inert("the fleet has no spec yet");
+            return Outcome::Idle("the fleet has no spec yet");
         };
         let names = host_names(&spec.spec);
         // Do not notify subscribers, because dropping an unused name does not change the configuration.
-        self.places.names.send_if_modified(|cache| {
+        self.resolver.names.send_if_modified(|cache| {
             cache.retain(|name, _| names.contains(name));
             false
         });
-        self.places.renew(names).await;
+        self.resolver.refresh(names).await;
         Outcome::Done
     }
 }
@@ -177,8 +177,8 @@ mod tests {
             report("new", "192.0.2.1:7440", Some(&[7440, 7000])),
             report("old", "192.0.2.2:7450", None),
         ];
-        let ports = AgentPorts::of(&reports);
-        let owner_of = |socket_address: &str| ports.at(socket_address.parse().unwrap()).map(ToString::to_string);
+        let ports = AgentPorts::from_reports(&reports);
+        let owner_of = |socket_address: &str| ports.node_at(socket_address.parse().unwrap()).map(ToString::to_string);
         for (socket_address, node) in [
             ("192.0.2.1:7000", Some("new")),
             ("192.0.2.99:7000", Some("new")),
@@ -196,7 +196,7 @@ mod tests {
     #[tokio::test]
     async fn numeric_host_names_resolve_to_ip_addresses() {
         for name in ["127.1", "2130706433", "0x7f.1"] {
-            let (_, addresses) = look_up(name.to_owned()).await;
+            let (_, addresses) = resolve(name.to_owned()).await;
             assert_eq!(addresses, [IpAddr::from([127, 0, 0, 1])], "{name}");
         }
     }

@@ -2,11 +2,11 @@
 
 use std::time::Duration;
 
-use hafleet_api::call::{Answer, note, this_node};
+use hafleet_api::call::{RpcResult, audit_context, this_node};
 use hafleet_api::v1::own_file::Found;
 use hafleet_api::{Failure, v1};
-use hafleet_haproxy::import::Readers;
-use hafleet_kit::occupy;
+use hafleet_haproxy::import::FileAudience;
+use hafleet_kit::block_in_place;
 use hafleet_model::spec::{self, SpecFile};
 use tonic::{Request, Response};
 
@@ -14,16 +14,16 @@ use crate::local_node::LocalNode;
 
 /// The time allowed for a reload, including the minimum interval after the previous one. It fits within the clients' 30
 /// s deadline.
-const PATIENCE: Duration = Duration::from_secs(24);
+const RELOAD_TIMEOUT: Duration = Duration::from_secs(24);
 
 /// Forces a reload of HAProxy, and approves any address lists that are held back.
 pub async fn reload(
     local: &LocalNode,
     request: Request<v1::ReloadNodeRequest>,
-) -> Answer<v1::ReloadNodeResponse> {
+) -> RpcResult<v1::ReloadNodeResponse> {
     this_node(&request.get_ref().node_id)?;
     let node = &local.fleet.node;
-    note(&request).about(node.as_str());
+    audit_context(&request).set_subject(node.as_str());
     if local.renderer.is_witness {
         return Err(Failure::invalid(
             "node_id",
@@ -32,11 +32,11 @@ pub async fn reload(
         .into());
     }
     local.renderer.lists.approve(request.get_ref().force_lists);
-    let reload = tokio::time::timeout(PATIENCE, local.reloads.ask()).await;
+    let reload = tokio::time::timeout(RELOAD_TIMEOUT, local.reloads.request_and_wait()).await;
     let reload = reload.map_err(|_| {
         Failure::TimedOut(format!(
             "{node} did not reload HAProxy within {} s; run `hafleet node show {node}` for its state and the cause",
-            PATIENCE.as_secs()
+            RELOAD_TIMEOUT.as_secs()
         ))
     })?;
     Ok(Response::new(v1::ReloadNodeResponse {
@@ -49,13 +49,13 @@ pub async fn reload(
 pub async fn follow_fleet(
     local: &LocalNode,
     request: Request<v1::FollowFleetRequest>,
-) -> Answer<v1::FollowFleetResponse> {
+) -> RpcResult<v1::FollowFleetResponse> {
     this_node(&request.get_ref().node_id)?;
-    note(&request).about(local.fleet.node.as_str());
-    let removed = local.local_config.give_up().await;
+    audit_context(&request).set_subject(local.fleet.node.as_str());
+    let removed = local.local_config.remove().await;
     let removed = removed.map_err(|error| Failure::Internal(error.to_string()))?;
     if let Some(config) = &removed {
-        tracing::info!(was = config.words(), "removed the local configuration; following the fleet's spec again");
+        tracing::info!(was = config.describe(), "removed the local configuration; following the fleet's spec again");
     }
     Ok(Response::new(v1::FollowFleetResponse {
         node_id: local.fleet.node.to_string(),
@@ -67,11 +67,11 @@ pub async fn follow_fleet(
 pub async fn own_configuration(
     local: &LocalNode,
     request: Request<v1::GetOwnConfigurationRequest>,
-) -> Answer<v1::GetOwnConfigurationResponse> {
+) -> RpcResult<v1::GetOwnConfigurationResponse> {
     this_node(&request.get_ref().node_id)?;
-    note(&request).about(local.fleet.node.as_str());
-    let config = local.local_config.newest();
-    let files = config.as_ref().map(|config| occupy(|| files(local, config.spec())));
+    audit_context(&request).set_subject(local.fleet.node.as_str());
+    let config = local.local_config.current();
+    let files = config.as_ref().map(|config| block_in_place(|| referenced_files(local, config.spec())));
     Ok(Response::new(v1::GetOwnConfigurationResponse {
         node_id: local.fleet.node.to_string(),
         files: files.unwrap_or_default(),
@@ -84,19 +84,19 @@ pub async fn own_configuration(
 }
 
 /// Reads the files that the spec's `haproxy_cfg` references, limited to the kinds that a spec can embed.
-fn files(local: &LocalNode, spec: &str) -> Vec<v1::OwnFile> {
+fn referenced_files(local: &LocalNode, spec: &str) -> Vec<v1::OwnFile> {
     let text = spec::load(spec)
         .ok()
         .and_then(|loaded| loaded.spec.haproxy_cfg);
     let referenced = local
         .renderer
         .inspector
-        .files_named_in(&text.unwrap_or_default());
+        .referenced_files(&text.unwrap_or_default());
     // Limit the total size, so that all files fit in one response.
     let mut remaining_bytes = SpecFile::MAX_BYTES;
-    let files = referenced.into_iter().filter(|file| file.kind.is_for_spec());
+    let files = referenced.into_iter().filter(|file| file.kind.is_allowed_in_spec());
     let files = files.map(|file| {
-        let content = file.read(Readers::Everybody);
+        let content = file.read(FileAudience::AllViewers);
         let content = content.and_then(|content| {
             let after_file = remaining_bytes.checked_sub(content.len());
             remaining_bytes =

@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use hafleet_haproxy::{ByHand, Rendered};
+use hafleet_haproxy::{ManualStates, RenderedConfig};
 use hafleet_model::overrides::{AdminState, ServerOverride, ServerPath};
 use hafleet_model::{Overrides, Revision, Spec};
 use hafleet_state::Timed;
@@ -11,7 +11,7 @@ use tokio::time::Instant;
 
 /// A snapshot of the overrides that are in effect.
 #[derive(Debug, Clone, Default)]
-pub(crate) struct Asked {
+pub(crate) struct ActiveOverrides {
     /// The revision of the overrides document.
     pub(crate) revision: Option<Revision>,
     pub(crate) servers: ServerOverrides,
@@ -19,13 +19,13 @@ pub(crate) struct Asked {
     pub(crate) next_expiry: Option<Instant>,
 }
 
-impl From<Timed<Overrides>> for Asked {
+impl From<Timed<Overrides>> for ActiveOverrides {
     fn from(stored: Timed<Overrides>) -> Self {
-        let active = stored.holding();
+        let active = stored.unexpired();
         Self {
             revision: stored.revision,
             servers: ServerOverrides::from(&active),
-            next_expiry: active.next_expiry().and_then(|ms| stored.clock.moment(ms)),
+            next_expiry: active.next_expiry().and_then(|ms| stored.clock.instant_at(ms)),
         }
     }
 }
@@ -33,7 +33,7 @@ impl From<Timed<Overrides>> for Asked {
 /// The overridden state and weight of each server, without authors and comments.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub(crate) struct ServerOverrides {
-    asked: BTreeMap<ServerPath, (Option<AdminState>, Option<u16>)>,
+    by_server: BTreeMap<ServerPath, (Option<AdminState>, Option<u16>)>,
 }
 
 impl From<&Overrides> for ServerOverrides {
@@ -42,7 +42,7 @@ impl From<&Overrides> for ServerOverrides {
             (path.clone(), (server.state, server.weight))
         };
         Self {
-            asked: overrides.servers.iter().map(to_entry).collect(),
+            by_server: overrides.servers.iter().map(to_entry).collect(),
         }
     }
 }
@@ -50,11 +50,11 @@ impl From<&Overrides> for ServerOverrides {
 impl ServerOverrides {
     /// Applies the weight overrides to `spec`. A spec with a template is left unchanged, because the template controls
     /// its server lines.
-    pub(crate) fn weigh(&self, spec: &mut Spec) {
+    pub(crate) fn apply_weights(&self, spec: &mut Spec) {
         if spec.template.is_some() {
             return;
         }
-        let weights = self.asked.iter();
+        let weights = self.by_server.iter();
         for (path, weight) in weights.filter_map(|(path, (_, weight))| Some((path, (*weight)?))) {
             let mut backends = spec.backends.iter_mut();
             let backend = backends.find(|backend| backend.name == path.backend);
@@ -66,16 +66,16 @@ impl ServerOverrides {
     }
 
     /// Discards the manual state, set before the agent took over HAProxy, of each server that now has a state override.
-    pub(crate) fn release(&self, manual_states: &ByHand) {
-        for (path, _) in self.asked.iter().filter(|(_, (state, _))| state.is_some()) {
+    pub(crate) fn release_manual_states(&self, manual_states: &ManualStates) {
+        for (path, _) in self.by_server.iter().filter(|(_, (state, _))| state.is_some()) {
             manual_states.release(&path.backend, &path.server);
         }
     }
 
     /// Applies the state overrides to the servers in `rendered`. Overrides of absent servers are retained, because
     /// those servers may return.
-    pub(crate) fn ask_states(&self, rendered: &mut Rendered) {
-        for (path, (state, _)) in &self.asked {
+    pub(crate) fn apply_states(&self, rendered: &mut RenderedConfig) {
+        for (path, (state, _)) in &self.by_server {
             if let Some(state) = state {
                 rendered.set_admin(&path.backend, &path.server, *state);
             }
@@ -113,7 +113,7 @@ backends: [{name: app, servers: [{name: s1, address: 192.0.2.1, port: 80}, {name
             ..Overrides::default()
         };
         let mut spec = spec::load(SPEC).unwrap().spec;
-        ServerOverrides::from(&overrides).weigh(&mut spec);
+        ServerOverrides::from(&overrides).apply_weights(&mut spec);
         let weights = spec.backends[0].servers.iter().map(|server| server.weight);
         assert_eq!(weights.collect::<Vec<_>>(), [100, 7]);
     }

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU32, Ordering};
 
 use hafleet_cluster::{Cluster, View};
-use hafleet_model::spec::{Finding, ServerLimit};
+use hafleet_model::spec::{Diagnostic, ServerLimit};
 use hafleet_model::{NodeId, Spec};
 use hafleet_state::{OverridesCache, watch_for};
 use tokio::sync::watch;
@@ -16,9 +16,9 @@ pub struct SharedLimits {
     view: watch::Receiver<Arc<View>>,
     overrides: OverridesCache,
     /// The last count taken while the fleet had a leader, or 0 if it has not had one yet.
-    last: Arc<AtomicU32>,
+    last_count: Arc<AtomicU32>,
     /// The count when [`Self::changed`] last returned.
-    seen: u32,
+    notified_count: u32,
 }
 
 impl SharedLimits {
@@ -26,22 +26,22 @@ impl SharedLimits {
         Self {
             view: cluster.view(),
             overrides,
-            last: Arc::default(),
-            seen: 0,
+            last_count: Arc::default(),
+            notified_count: 0,
         }
     }
 
     /// Returns the number of load balancers in service, always including this one.
-    pub fn among(&self) -> u32 {
+    pub fn share_count(&self) -> u32 {
         let view = Arc::clone(&self.view.borrow());
-        count(&view, &self.overrides, &self.last)
+        count(&view, &self.overrides, &self.last_count)
     }
 
     /// Waits until the count differs from its value when this method last returned. Cancel-safe.
     pub async fn changed(&mut self) {
-        let (overrides, last_count, notified_count) = (&self.overrides, &self.last, self.seen);
+        let (overrides, last_count, notified_count) = (&self.overrides, &self.last_count, self.notified_count);
         watch_for(&mut self.view, |view| count(view, overrides, last_count) != notified_count).await;
-        self.seen = self.among();
+        self.notified_count = self.share_count();
     }
 
     /// Replaces each fleet-wide limit in `spec` with this load balancer's share.
@@ -49,35 +49,35 @@ impl SharedLimits {
         if spec.shared_limits().next().is_none() {
             return;
         }
-        let share_count = self.among();
+        let share_count = self.share_count();
         let servers = spec.backends.iter_mut();
         let servers = servers.flat_map(|backend| &mut backend.servers);
-        let is_shared = |limit: ServerLimit| limit.of_fleet().is_some();
+        let is_shared = |limit: ServerLimit| limit.fleet_total().is_some();
         for server in servers.filter(|server| server.maxconn.is_some_and(is_shared)) {
             let server = Arc::make_mut(server);
-            server.maxconn = server.maxconn.map(|limit| limit.among(share_count));
+            server.maxconn = server.maxconn.map(|limit| limit.shared_by(share_count));
         }
     }
 
     /// Warns about limits in `spec` that are lower than the number of load balancers.
-    pub fn warnings(&self, spec: &Spec) -> Vec<Finding> {
-        let share_count = self.among();
+    pub fn warnings(&self, spec: &Spec) -> Vec<Diagnostic> {
+        let share_count = self.share_count();
         let too_low = spec.shared_limits().filter(|(_, limit)| *limit < share_count);
         let too_low = too_low.map(|(path, limit)| {
             let message = format!(
                 "a limit of {limit} is too low for {share_count} load balancers: each allows at least one \
                  connection, so the server can receive {share_count} concurrent connections"
             );
-            Finding::new(path, message)
+            Diagnostic::new(path, message)
         });
         too_low.collect()
     }
 }
 
 fn count(view: &View, overrides: &OverridesCache, last_count: &AtomicU32) -> u32 {
-    let drained = overrides.holding().nodes;
+    let drained = overrides.unexpired().nodes;
     let previous = last_count.load(Ordering::Relaxed);
-    let current = in_service(view, |node| drained.contains_key(node), previous);
+    let current = count_in_service(view, |node| drained.contains_key(node), previous);
     if view.leadership.leader.is_some() {
         last_count.store(current, Ordering::Relaxed);
     }
@@ -87,7 +87,7 @@ fn count(view: &View, overrides: &OverridesCache, last_count: &AtomicU32) -> u32
 /// Counts the load balancers in service, always including this one. Without a leader, returns `previous` or, if that is
 /// 0, the largest possible fleet size: an agent that has just started sees only itself and must not claim the whole
 /// limit.
-fn in_service(view: &View, is_drained: impl Fn(&NodeId) -> bool, previous: u32) -> u32 {
+fn count_in_service(view: &View, is_drained: impl Fn(&NodeId) -> bool, previous: u32) -> u32 {
     let members = view.members.iter().filter(|member| !member.report.is_witness);
     let total = match (&view.leadership.leader, previous) {
         (Some(_), _) => {
@@ -97,7 +97,7 @@ fn in_service(view: &View, is_drained: impl Fn(&NodeId) -> bool, previous: u32) 
             });
             serving.count()
         }
-        (None, 0) => members.count() + view.unmet_seeds.len(),
+        (None, 0) => members.count() + view.unreached_seeds.len(),
         (None, previous) => return previous,
     };
     u32::try_from(total).unwrap_or(u32::MAX).max(1)
@@ -108,7 +108,7 @@ mod tests {
     use std::collections::BTreeMap;
 
     use hafleet_cluster::machines::blank_report;
-    use hafleet_cluster::{Liveness, Member, Role, Standing};
+    use hafleet_cluster::{Liveness, Member, Role, LeadershipStatus};
     use hafleet_model::Term;
 
     use super::*;
@@ -121,7 +121,7 @@ mod tests {
             last_seen_ms: 0,
             is_self: number == 1,
             link: None,
-            lost: BTreeMap::new(),
+            conflict_digests: BTreeMap::new(),
             is_counted: true,
         };
         adjust(number, &mut member);
@@ -132,9 +132,9 @@ mod tests {
     fn share_counts_serving_nodes_and_does_not_grow_without_leader() {
         let view = |leader: Option<&str>, adjust: &dyn Fn(u8, &mut Member)| View {
             members: (1..=4).map(|number| member(number, adjust)).collect(),
-            unmet_seeds: vec!["n5".to_owned()],
-            seeds_short: None,
-            leadership: Standing {
+            unreached_seeds: vec!["n5".to_owned()],
+            seed_shortfall: None,
+            leadership: LeadershipStatus {
                 role: Role::Settling {
                     reason: "it has just started",
                 },
@@ -150,16 +150,16 @@ mod tests {
         };
         let none_drained = |_: &NodeId| false;
         let with_leader = Some("n1");
-        assert_eq!(in_service(&view(with_leader, &|_, _| {}), none_drained, 0), 4);
-        assert_eq!(in_service(&view(with_leader, &dead), none_drained, 4), 1);
-        assert_eq!(in_service(&view(None, &dead), none_drained, 4), 4);
-        assert_eq!(in_service(&view(None, &dead), none_drained, 0), 5);
+        assert_eq!(count_in_service(&view(with_leader, &|_, _| {}), none_drained, 0), 4);
+        assert_eq!(count_in_service(&view(with_leader, &dead), none_drained, 4), 1);
+        assert_eq!(count_in_service(&view(None, &dead), none_drained, 4), 4);
+        assert_eq!(count_in_service(&view(None, &dead), none_drained, 0), 5);
         let drained = |node: &NodeId| ["n1", "n2"].contains(&node.as_str());
-        let sharing_nodes = in_service(&view(with_leader, &|_, _| {}), drained, 0);
+        let sharing_nodes = count_in_service(&view(with_leader, &|_, _| {}), drained, 0);
         assert_eq!(sharing_nodes, 3, "n3, n4 and this node, although it is drained");
         let witness = |number, member: &mut Member| {
             Arc::make_mut(&mut member.report).is_witness = number == 4;
         };
-        assert_eq!(in_service(&view(with_leader, &witness), none_drained, 0), 3);
+        assert_eq!(count_in_service(&view(with_leader, &witness), none_drained, 0), 3);
     }
 }

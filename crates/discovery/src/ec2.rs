@@ -1,7 +1,7 @@
 //! Discovers EC2 instances by polling. All queries share one client, so that its rate limits and call counts cover the
 //! whole agent.
 //!
-//! Instance tags are interpreted in [`mapping`](crate::mapping), because backends that share a query may use different
+//! Instance tags are interpreted in [`example_for`](crate::example_for), because backends that share a query may use different
 //! tags.
 
 use std::collections::BTreeSet;
@@ -9,17 +9,17 @@ use std::net::IpAddr;
 use std::sync::Arc;
 
 use async_trait::async_trait;
-use hafleet_aws::{AskEc2, Instance, InstanceQuery};
+use hafleet_aws::{Ec2Api, Instance, InstanceQuery};
 use tokio::time::{sleep, timeout};
 
-use crate::answer::{Address, AddressKind, Answer, Condition, Found, SourceError};
-use crate::pauses::Pauses;
-use crate::source::{Answers, Source, SourceSettings};
+use crate::response::{Address, AddressKind, SourceResponse, Readiness, DiscoveredServer, SourceError};
+use crate::schedule::PollSchedule;
+use crate::source::{ResponseSender, Source, SourceSettings};
 
 /// A source that polls one EC2 instance query.
 #[derive(Debug)]
 pub struct Ec2Source {
-    client: Arc<dyn AskEc2>,
+    client: Arc<dyn Ec2Api>,
     query: InstanceQuery,
     name: String,
     settings: SourceSettings,
@@ -27,7 +27,7 @@ pub struct Ec2Source {
 
 impl Ec2Source {
     /// Creates a source that runs `query`. All sources should share the same `client`.
-    pub fn new(client: Arc<dyn AskEc2>, query: InstanceQuery, settings: SourceSettings) -> Self {
+    pub fn new(client: Arc<dyn Ec2Api>, query: InstanceQuery, settings: SourceSettings) -> Self {
         Self {
             client,
             name: format!("ec2{query}"),
@@ -36,48 +36,48 @@ impl Ec2Source {
         }
     }
 
-    async fn ask(&self) -> Result<Answer, SourceError> {
+    async fn poll(&self) -> Result<SourceResponse, SourceError> {
         let time_limit = self.settings.timeout;
         // Reuse another caller's cached result if it is younger than half the interval.
         let max_age = self.settings.interval / 2;
-        let request = self.client.instances_lately(&self.query, max_age);
+        let request = self.client.cached_instances(&self.query, max_age);
         let instances = timeout(time_limit, request).await;
         let instances = instances.map_err(|_| {
             let reason = format!("no complete response within {time_limit:?}");
             SourceError::unreachable(&self.name, reason)
         })??;
-        Ok(Answer {
+        Ok(SourceResponse {
             warnings: instances
                 .iter()
                 .filter_map(|instance| instance.warning.clone())
                 .collect(),
-            found: instances.into_iter().map(Found::from).collect(),
-            ..Answer::default()
+            servers: instances.into_iter().map(DiscoveredServer::from).collect(),
+            ..SourceResponse::default()
         })
     }
 }
 
 #[async_trait]
 impl Source for Ec2Source {
-    async fn follow(&self, sender: &Answers) {
-        let mut schedule = Pauses::new(self.settings.interval);
+    async fn discover(&self, sender: &ResponseSender) {
+        let mut schedule = PollSchedule::new(self.settings.interval);
         let mut logged = BTreeSet::new();
         loop {
-            let delay = match self.ask().await {
+            let delay = match self.poll().await {
                 Ok(response) => {
                     for warning in response.warnings.difference(&logged) {
                         tracing::warn!(source = self.name, "{warning}");
                     }
                     logged.clone_from(&response.warnings);
-                    sender.put(Ok(response));
-                    schedule.after_answer()
+                    sender.send(Ok(response));
+                    schedule.after_response()
                 }
                 Err(error) => {
                     let delay = match error {
                         SourceError::Throttled { .. } => schedule.after_throttling(),
                         _ => schedule.after_error(),
                     };
-                    sender.put(Err(error));
+                    sender.send(Err(error));
                     delay
                 }
             };
@@ -86,12 +86,12 @@ impl Source for Ec2Source {
     }
 }
 
-impl From<Instance> for Found {
+impl From<Instance> for DiscoveredServer {
     fn from(instance: Instance) -> Self {
         let readiness = if instance.is_in_service() {
-            Condition::InService
+            Readiness::InService
         } else {
-            Condition::SetAside
+            Readiness::OutOfService
         };
         let address = |kind, ip| Address { kind, ip };
         let private = instance.private_ip.map(IpAddr::from);
@@ -108,7 +108,7 @@ impl From<Instance> for Found {
             port: None,
             weight: None,
             zone: instance.zone,
-            condition: readiness,
+            readiness,
             labels: instance.tags,
         }
     }

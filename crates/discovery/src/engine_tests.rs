@@ -7,20 +7,20 @@ use super::*;
 
 /// The shared record of all fake sources. They send nothing themselves; the test uses their senders.
 #[derive(Default)]
-struct Stage {
-    on: Mutex<BTreeMap<String, Answers>>,
+struct Registry {
+    running: Mutex<BTreeMap<String, ResponseSender>>,
     starts: Mutex<Vec<String>>,
 }
 
-struct Actor {
+struct FakeSource {
     name: String,
-    stage: Arc<Stage>,
+    registry: Arc<Registry>,
 }
 
 #[async_trait]
-impl Source for Actor {
-    async fn follow(&self, sender: &Answers) {
-        let running = &self.stage.on;
+impl Source for FakeSource {
+    async fn discover(&self, sender: &ResponseSender) {
+        let running = &self.registry.running;
         running.lock()
             .unwrap()
             .insert(self.name.clone(), sender.clone());
@@ -28,16 +28,16 @@ impl Source for Actor {
     }
 }
 
-impl Drop for Actor {
+impl Drop for FakeSource {
     fn drop(&mut self) {
-        self.stage.on.lock().unwrap().remove(&self.name);
+        self.registry.running.lock().unwrap().remove(&self.name);
     }
 }
 
-struct Theatre(Arc<Stage>);
+struct FakeFactory(Arc<Registry>);
 
-impl Launch for Theatre {
-    fn source(&self, query: &Query, _: SourceSettings) -> Result<Box<dyn Source>, SourceError> {
+impl SourceFactory for FakeFactory {
+    fn create_source(&self, query: &Query, _: SourceSettings) -> Result<Box<dyn Source>, SourceError> {
         if query.kind() == "etcd" {
             return Err(SourceError::unconfigured(
                 query.to_string(),
@@ -45,9 +45,9 @@ impl Launch for Theatre {
             ));
         }
         self.0.starts.lock().unwrap().push(query.to_string());
-        Ok(Box::new(Actor {
+        Ok(Box::new(FakeSource {
             name: query.to_string(),
-            stage: Arc::clone(&self.0),
+            registry: Arc::clone(&self.0),
         }))
     }
 }
@@ -64,7 +64,7 @@ fn spec(sources: &[&str]) -> Spec {
     spec::load(&text).unwrap().spec
 }
 
-async fn until(mut condition: impl FnMut() -> bool) {
+async fn wait_until(mut condition: impl FnMut() -> bool) {
     let wait = tokio::time::timeout(Duration::from_secs(5), async {
         while !condition() {
             tokio::task::yield_now().await;
@@ -73,54 +73,54 @@ async fn until(mut condition: impl FnMut() -> bool) {
     wait.await.unwrap();
 }
 
-fn names(registry: &Stage) -> Vec<String> {
-    registry.on.lock().unwrap().keys().cloned().collect()
+fn running_names(registry: &Registry) -> Vec<String> {
+    registry.running.lock().unwrap().keys().cloned().collect()
 }
 
 #[tokio::test]
 async fn shared_query_runs_once_and_stops_with_its_last_backend() {
-    let registry = Arc::new(Stage::default());
-    let mut engine = Engine::new("shop", Arc::new(Theatre(Arc::clone(&registry))));
+    let registry = Arc::new(Registry::default());
+    let mut engine = Engine::new("shop", Arc::new(FakeFactory(Arc::clone(&registry))));
     let (first, second) = (
         "file: {path: /one, port: 80}",
         "file: {path: /two, port: 80}",
     );
     engine.set_spec(&spec(&[first, first, second]));
-    engine.decide(&Endpoints::default());
-    until(|| names(&registry) == ["file /one", "file /two"]).await;
+    engine.evaluate(&Endpoints::default());
+    wait_until(|| running_names(&registry) == ["file /one", "file /two"]).await;
     engine.set_spec(&spec(&[first]));
-    engine.decide(&Endpoints::default());
-    until(|| names(&registry) == ["file /one"]).await;
+    engine.evaluate(&Endpoints::default());
+    wait_until(|| running_names(&registry) == ["file /one"]).await;
     assert_eq!(registry.starts.lock().unwrap().len(), 2);
     drop(engine);
-    until(|| names(&registry).is_empty()).await;
+    wait_until(|| running_names(&registry).is_empty()).await;
 }
 
 #[tokio::test]
 async fn response_wakes_the_engine_and_appears_in_status() {
-    let registry = Arc::new(Stage::default());
-    let mut engine = Engine::new("shop", Arc::new(Theatre(Arc::clone(&registry))));
+    let registry = Arc::new(Registry::default());
+    let mut engine = Engine::new("shop", Arc::new(FakeFactory(Arc::clone(&registry))));
     engine.set_spec(&spec(&["file: {path: /one, port: 80}"]));
     engine.changed().await;
-    engine.decide(&Endpoints::default());
-    until(|| !names(&registry).is_empty()).await;
-    let sender = registry.on.lock().unwrap()["file /one"].clone();
-    sender.put(Ok(Answer::default()));
+    engine.evaluate(&Endpoints::default());
+    wait_until(|| !running_names(&registry).is_empty()).await;
+    let sender = registry.running.lock().unwrap()["file /one"].clone();
+    sender.send(Ok(SourceResponse::default()));
     engine.changed().await;
-    engine.decide(&Endpoints::default());
+    engine.evaluate(&Endpoints::default());
     let status = engine.status();
-    assert!(status.sources[0].answered.is_some());
+    assert!(status.sources[0].responded_at.is_some());
     assert_eq!(status.sources[0].backends, ["b0".to_owned()].into());
 }
 
 #[tokio::test]
 async fn factory_error_appears_in_status() {
-    let registry = Arc::new(Stage::default());
-    let mut engine = Engine::new("shop", Arc::new(Theatre(registry)));
+    let registry = Arc::new(Registry::default());
+    let mut engine = Engine::new("shop", Arc::new(FakeFactory(registry)));
     engine.set_spec(&spec(&["etcd: {port: 80}"]));
-    engine.decide(&Endpoints::default());
+    engine.evaluate(&Endpoints::default());
     engine.changed().await;
-    engine.decide(&Endpoints::default());
+    engine.evaluate(&Endpoints::default());
     let error = engine.status().sources[0].error.clone().unwrap().1;
     assert!(error.to_string().contains("set discovery.etcd"), "{error}");
 }

@@ -10,64 +10,64 @@ use std::time::Duration;
 use tokio::time::Instant;
 
 /// How often an item may reappear within [`GuardLimits::flap_window`] before it counts as flapping.
-const RETURNS: usize = 2;
+const MAX_REAPPEARANCES: usize = 2;
 
 /// The thresholds that determine whether a removal is deferred.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Limits {
+pub struct GuardLimits {
     /// The largest percentage of items that may be removed immediately within one interval.
     pub max_shrink: u8,
     /// The number of consecutive polls that must agree on a deferred removal.
-    pub confirm: u32,
+    pub required_polls: u32,
     /// The time between polls.
     pub interval: Duration,
 }
 
-impl Limits {
+impl GuardLimits {
     /// Returns how long removals and reappearances are remembered.
-    fn memory(&self) -> Duration {
+    fn flap_window(&self) -> Duration {
         self.interval.saturating_mul(30)
     }
 
     /// Returns the minimum time between counted polls. A watched source may send many responses in a burst, which must
     /// count as one poll.
-    fn apart(&self) -> Duration {
+    fn min_poll_spacing(&self) -> Duration {
         self.interval.mul_f32(0.8)
     }
 }
 
 /// The result of a [`RemovalGuard::check`].
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub struct Ruling<K: Ord> {
+pub struct GuardDecision<K: Ord> {
     /// The items that are missing from the response but are kept for now.
     pub kept: BTreeSet<K>,
     /// Details of the deferral, or `None` if `kept` is empty.
-    pub held: Option<Held<K>>,
+    pub deferred: Option<DeferredRemoval<K>>,
 }
 
 /// A removal that awaits confirmation by further polls, or approval.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Held<K: Ord> {
-    pub reason: Reason,
+pub struct DeferredRemoval<K: Ord> {
+    pub reason: DeferralReason,
     /// The items that would be removed.
-    pub going: BTreeSet<K>,
+    pub items: BTreeSet<K>,
     /// The number of consecutive polls that have agreed so far.
-    pub seen: u32,
+    pub polls: u32,
     /// The number of polls after which the removal takes effect.
-    pub needed: u32,
+    pub required_polls: u32,
 }
 
 /// The reason why a removal is deferred.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Reason {
+pub enum DeferralReason {
     /// No items would remain.
     Empty,
     /// More items would be removed within one interval than `max_shrink` allows.
     Shrink {
         /// The number of items that would be removed.
-        going: usize,
+        removed: usize,
         /// The number of items before the removal.
-        of: usize,
+        total: usize,
     },
     /// The items have repeatedly disappeared and reappeared.
     Flapping,
@@ -75,103 +75,103 @@ pub enum Reason {
 
 /// A guard that tracks the removals from one set, such as the servers of a backend.
 #[derive(Debug, Clone)]
-pub struct Guard<K: Ord> {
-    limits: Limits,
+pub struct RemovalGuard<K: Ord> {
+    limits: GuardLimits,
     /// The start of the current interval, and every item that has been present since. Shrinkage is measured against
     /// this set, so removals within an interval add up.
     baseline: Option<(Instant, BTreeSet<K>)>,
     /// For each kept item, the number of consecutive polls that have lacked it.
-    absent: BTreeMap<K, u32>,
+    absent_polls: BTreeMap<K, u32>,
     last_poll: Option<Instant>,
     /// The times at which each missing item reappeared.
-    returns: BTreeMap<K, VecDeque<Instant>>,
+    reappearances: BTreeMap<K, VecDeque<Instant>>,
     /// The time at which each recently removed item was removed.
-    gone: BTreeMap<K, Instant>,
-    is_confirmed: bool,
+    removed_at: BTreeMap<K, Instant>,
+    is_approved: bool,
 }
 
-impl<K: Ord + Clone> Guard<K> {
-    pub fn new(limits: Limits) -> Self {
+impl<K: Ord + Clone> RemovalGuard<K> {
+    pub fn new(limits: GuardLimits) -> Self {
         Self {
             limits,
             baseline: None,
-            absent: BTreeMap::new(),
+            absent_polls: BTreeMap::new(),
             last_poll: None,
-            returns: BTreeMap::new(),
-            gone: BTreeMap::new(),
-            is_confirmed: false,
+            reappearances: BTreeMap::new(),
+            removed_at: BTreeMap::new(),
+            is_approved: false,
         }
     }
 
-    pub fn set_limits(&mut self, limits: Limits) {
+    pub fn set_limits(&mut self, limits: GuardLimits) {
         self.limits = limits;
     }
 
     /// Approves the deferred removals. They take effect at the next check.
-    pub fn confirm(&mut self) {
-        self.is_confirmed = true;
+    pub fn approve(&mut self) {
+        self.is_approved = true;
     }
 
     /// Restarts the counts of consecutive polls, because a source has failed.
-    pub fn interrupt(&mut self) {
-        self.absent.values_mut().for_each(|polls| *polls = 0);
+    pub fn reset_polls(&mut self) {
+        self.absent_polls.values_mut().for_each(|polls| *polls = 0);
     }
 
     /// Decides which items of `current` to keep although `desired` lacks them. `is_poll` is true if every source has
     /// responded since the last poll.
-    pub fn rule(
+    pub fn check(
         &mut self,
         current: &BTreeSet<K>,
         desired: &BTreeSet<K>,
         is_poll: bool,
         now: Instant,
-    ) -> Ruling<K> {
-        self.remember(current, desired, now);
+    ) -> GuardDecision<K> {
+        self.update_history(current, desired, now);
         let missing: BTreeSet<K> = current.difference(desired).cloned().collect();
-        self.count(&missing, is_poll, now);
+        self.count_poll(&missing, is_poll, now);
         // An approval applies to this check only, even if nothing is missing any more.
-        let is_approved = std::mem::take(&mut self.is_confirmed);
+        let is_approved = std::mem::take(&mut self.is_approved);
         if missing.is_empty() || is_approved {
-            self.let_go(&missing, desired, now);
-            return Ruling {
+            self.record_removals(&missing, desired, now);
+            return GuardDecision {
                 kept: BTreeSet::new(),
-                held: None,
+                deferred: None,
             };
         }
-        let shrink_reason = self.too_many(desired);
+        let shrink_reason = self.excessive_shrink(desired);
         let is_deferred = |key: &K| {
             let is_suspect = shrink_reason.is_some() || self.is_flapping(key);
-            is_suspect && self.absent.get(key).copied().unwrap_or(0) < self.limits.confirm
+            is_suspect && self.absent_polls.get(key).copied().unwrap_or(0) < self.limits.required_polls
         };
         let kept: BTreeSet<K> = missing.iter().filter(|key| is_deferred(key)).cloned().collect();
         let removed = missing.difference(&kept).cloned().collect();
-        let deferred = (!kept.is_empty()).then(|| Held {
-            reason: shrink_reason.unwrap_or(Reason::Flapping),
-            seen: kept
+        let deferred = (!kept.is_empty()).then(|| DeferredRemoval {
+            reason: shrink_reason.unwrap_or(DeferralReason::Flapping),
+            polls: kept
                 .iter()
-                .filter_map(|key| self.absent.get(key))
+                .filter_map(|key| self.absent_polls.get(key))
                 .min()
                 .copied()
                 .unwrap_or(0),
-            needed: self.limits.confirm,
-            going: kept.clone(),
+            required_polls: self.limits.required_polls,
+            items: kept.clone(),
         });
-        self.let_go(&removed, desired, now);
-        Ruling { kept, held: deferred }
+        self.record_removals(&removed, desired, now);
+        GuardDecision { kept, deferred }
     }
 
     /// Records reappearances, expires old history, and starts a new interval if the current one has elapsed.
-    fn remember(&mut self, current: &BTreeSet<K>, desired: &BTreeSet<K>, now: Instant) {
-        let window = self.limits.memory();
-        self.gone.retain(|_, at| now.duration_since(*at) < window);
-        for times in self.returns.values_mut() {
+    fn update_history(&mut self, current: &BTreeSet<K>, desired: &BTreeSet<K>, now: Instant) {
+        let window = self.limits.flap_window();
+        self.removed_at.retain(|_, at| now.duration_since(*at) < window);
+        for times in self.reappearances.values_mut() {
             times.retain(|at| now.duration_since(*at) < window);
         }
-        self.returns.retain(|_, times| !times.is_empty());
+        self.reappearances.retain(|_, times| !times.is_empty());
         for key in desired {
-            let was_missing = self.absent.contains_key(key);
-            if self.gone.remove(key).is_some() || was_missing {
-                self.returns.entry(key.clone()).or_default().push_back(now);
+            let was_missing = self.absent_polls.contains_key(key);
+            if self.removed_at.remove(key).is_some() || was_missing {
+                self.reappearances.entry(key.clone()).or_default().push_back(now);
             }
         }
         match &mut self.baseline {
@@ -183,50 +183,50 @@ impl<K: Ord + Clone> Guard<K> {
     }
 
     /// Counts a poll for each `missing` item, and drops the counts of all other items.
-    fn count(&mut self, missing: &BTreeSet<K>, is_poll: bool, now: Instant) {
+    fn count_poll(&mut self, missing: &BTreeSet<K>, is_poll: bool, now: Instant) {
         let is_spaced = self
             .last_poll
-            .is_none_or(|last| now.duration_since(last) >= self.limits.apart());
+            .is_none_or(|last| now.duration_since(last) >= self.limits.min_poll_spacing());
         let is_counted = is_poll && is_spaced;
         if is_counted {
             self.last_poll = Some(now);
         }
-        self.absent.retain(|key, _| missing.contains(key));
+        self.absent_polls.retain(|key, _| missing.contains(key));
         for key in missing {
-            match self.absent.get_mut(key) {
+            match self.absent_polls.get_mut(key) {
                 Some(polls) => *polls += u32::from(is_counted),
                 // The first response that lacks an item always counts as a poll.
                 None => {
-                    self.absent.insert(key.clone(), 1);
+                    self.absent_polls.insert(key.clone(), 1);
                     self.last_poll = Some(now);
                 }
             }
         }
     }
 
-    fn too_many(&self, desired: &BTreeSet<K>) -> Option<Reason> {
+    fn excessive_shrink(&self, desired: &BTreeSet<K>) -> Option<DeferralReason> {
         let (_, baseline) = self.baseline.as_ref()?;
         let removed = baseline.difference(desired).count();
         let total = baseline.len();
         if desired.is_empty() {
-            return Some(Reason::Empty);
+            return Some(DeferralReason::Empty);
         }
         let is_excessive = removed * 100 > total * usize::from(self.limits.max_shrink);
-        is_excessive.then_some(Reason::Shrink { going: removed, of: total })
+        is_excessive.then_some(DeferralReason::Shrink { removed, total })
     }
 
     fn is_flapping(&self, key: &K) -> bool {
-        self.returns
+        self.reappearances
             .get(key)
-            .is_some_and(|times| times.len() > RETURNS)
+            .is_some_and(|times| times.len() > MAX_REAPPEARANCES)
     }
 
-    fn let_go(&mut self, removed: &BTreeSet<K>, desired: &BTreeSet<K>, now: Instant) {
+    fn record_removals(&mut self, removed: &BTreeSet<K>, desired: &BTreeSet<K>, now: Instant) {
         for key in removed {
-            self.absent.remove(key);
-            self.gone.insert(key.clone(), now);
+            self.absent_polls.remove(key);
+            self.removed_at.insert(key.clone(), now);
         }
-        if self.absent.is_empty() && self.too_many(desired).is_some() {
+        if self.absent_polls.is_empty() && self.excessive_shrink(desired).is_some() {
             // An accepted large removal becomes the baseline for the next one.
             self.baseline = Some((now, desired.clone()));
         }

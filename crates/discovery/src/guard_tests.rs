@@ -4,10 +4,10 @@ use super::*;
 
 const INTERVAL: Duration = Duration::from_secs(10);
 
-fn limits() -> Limits {
-    Limits {
+fn limits() -> GuardLimits {
+    GuardLimits {
         max_shrink: 50,
-        confirm: 3,
+        required_polls: 3,
         interval: INTERVAL,
     }
 }
@@ -17,70 +17,70 @@ fn set(keys: &str) -> BTreeSet<char> {
 }
 
 /// A guard with its current items and a simulated clock.
-struct Scene {
-    guard: Guard<char>,
-    present: BTreeSet<char>,
+struct Fixture {
+    guard: RemovalGuard<char>,
+    current: BTreeSet<char>,
     now: Instant,
 }
 
-impl Scene {
+impl Fixture {
     fn new(current: &str) -> Self {
         Self {
-            guard: Guard::new(limits()),
-            present: set(current),
+            guard: RemovalGuard::new(limits()),
+            current: set(current),
             now: Instant::now(),
         }
     }
 
     /// Applies the response `desired` without advancing the clock. Returns the resulting items and the deferral reason.
-    fn say(&mut self, desired: &str) -> (String, Option<Reason>) {
+    fn respond(&mut self, desired: &str) -> (String, Option<DeferralReason>) {
         let desired = set(desired);
-        let decision = self.guard.rule(&self.present, &desired, true, self.now);
-        self.present = desired.union(&decision.kept).copied().collect();
-        let served = self.present.iter().collect();
-        (served, decision.held.map(|deferred| deferred.reason))
+        let decision = self.guard.check(&self.current, &desired, true, self.now);
+        self.current = desired.union(&decision.kept).copied().collect();
+        let served = self.current.iter().collect();
+        (served, decision.deferred.map(|deferred| deferred.reason))
     }
 
     /// Advances the clock by one interval and applies the response `desired`.
-    fn poll(&mut self, desired: &str) -> (String, Option<Reason>) {
+    fn poll(&mut self, desired: &str) -> (String, Option<DeferralReason>) {
         self.now += INTERVAL;
-        self.say(desired)
+        self.respond(desired)
     }
 }
 
 #[test]
 fn additions_and_small_removals_apply_immediately() {
-    let mut fixture = Scene::new("abcd");
+    let mut fixture = Fixture::new("abcd");
     assert_eq!(fixture.poll("abcdef"), ("abcdef".into(), None));
     assert_eq!(fixture.poll("abc"), ("abc".into(), None));
 }
 
 #[test]
 fn recently_added_items_count_toward_the_shrink_limit() {
-    let mut fixture = Scene::new("");
-    assert_eq!(fixture.say("abcd"), ("abcd".into(), None));
+    let mut fixture = Fixture::new("");
+    assert_eq!(fixture.respond("abcd"), ("abcd".into(), None));
     fixture.now += INTERVAL / 2;
-    let shrink = Reason::Shrink { going: 3, of: 4 };
-    assert_eq!(fixture.say("a"), ("abcd".into(), Some(shrink)));
+    let shrink = DeferralReason::Shrink { removed: 3, total: 4 };
+    assert_eq!(fixture.respond("a"), ("abcd".into(), Some(shrink)));
 }
 
 #[test]
 fn empty_response_applies_after_three_consecutive_polls() {
-    let mut fixture = Scene::new("a");
+    let mut fixture = Fixture::new("a");
     for _ in 0..2 {
-        assert_eq!(fixture.poll(""), ("a".into(), Some(Reason::Empty)));
+        assert_eq!(fixture.poll(""), ("a".into(), Some(DeferralReason::Empty)));
     }
     assert_eq!(fixture.poll(""), (String::new(), None));
 }
 
 #[test]
 fn large_removal_is_deferred_while_additions_apply() {
-    let mut fixture = Scene::new("abcd");
+    let mut fixture = Fixture::new("abcd");
     for _ in 0..2 {
         let (served, reason) = fixture.poll("ax");
         assert_eq!(served, "abcdx");
         assert!(
-            matches!(reason, Some(Reason::Shrink { going: 3, .. })),
+            matches!(reason, Some(DeferralReason::Shrink { removed: 3, .. })),
             "{reason:?}"
         );
     }
@@ -90,44 +90,44 @@ fn large_removal_is_deferred_while_additions_apply() {
 
 #[test]
 fn full_response_resets_the_poll_count() {
-    let mut fixture = Scene::new("abcd");
+    let mut fixture = Fixture::new("abcd");
     fixture.poll("");
     fixture.poll("");
     assert_eq!(fixture.poll("abcd"), ("abcd".into(), None));
     for _ in 0..2 {
-        assert_eq!(fixture.poll(""), ("abcd".into(), Some(Reason::Empty)));
+        assert_eq!(fixture.poll(""), ("abcd".into(), Some(DeferralReason::Empty)));
     }
 }
 
 #[test]
 fn source_failure_resets_the_poll_count() {
-    let mut fixture = Scene::new("a");
+    let mut fixture = Fixture::new("a");
     fixture.poll("");
     fixture.poll("");
-    fixture.guard.interrupt();
+    fixture.guard.reset_polls();
     for _ in 0..2 {
-        assert_eq!(fixture.poll(""), ("a".into(), Some(Reason::Empty)));
+        assert_eq!(fixture.poll(""), ("a".into(), Some(DeferralReason::Empty)));
     }
     assert_eq!(fixture.poll(""), (String::new(), None));
 }
 
 #[test]
 fn burst_of_responses_counts_as_one_poll() {
-    let mut fixture = Scene::new("ab");
+    let mut fixture = Fixture::new("ab");
     for _ in 0..10 {
-        assert_eq!(fixture.say(""), ("ab".into(), Some(Reason::Empty)));
+        assert_eq!(fixture.respond(""), ("ab".into(), Some(DeferralReason::Empty)));
     }
 }
 
 #[test]
 fn removals_within_an_interval_add_up() {
-    let mut fixture = Scene::new("abcdef");
+    let mut fixture = Fixture::new("abcdef");
     fixture.poll("abcdef");
-    assert_eq!(fixture.say("abcd").0, "abcd");
-    assert_eq!(fixture.say("abc").0, "abc");
-    let (served, reason) = fixture.say("ab");
+    assert_eq!(fixture.respond("abcd").0, "abcd");
+    assert_eq!(fixture.respond("abc").0, "abc");
+    let (served, reason) = fixture.respond("ab");
     assert_eq!(served, "abc");
-    assert_eq!(reason, Some(Reason::Shrink { going: 4, of: 6 }));
+    assert_eq!(reason, Some(DeferralReason::Shrink { removed: 4, total: 6 }));
     assert_eq!(
         fixture.poll("ab").0,
         "ab",
@@ -137,32 +137,32 @@ fn removals_within_an_interval_add_up() {
 
 #[test]
 fn approval_applies_a_deferred_removal() {
-    let mut fixture = Scene::new("abc");
+    let mut fixture = Fixture::new("abc");
     fixture.poll("");
-    fixture.guard.confirm();
-    assert_eq!(fixture.say(""), (String::new(), None));
+    fixture.guard.approve();
+    assert_eq!(fixture.respond(""), (String::new(), None));
     fixture.poll("abc");
-    assert_eq!(fixture.poll("").1, Some(Reason::Empty), "an approval applies only once");
+    assert_eq!(fixture.poll("").1, Some(DeferralReason::Empty), "an approval applies only once");
 }
 
 #[test]
 fn approval_is_discarded_if_the_items_reappear() {
-    let mut fixture = Scene::new("abc");
+    let mut fixture = Fixture::new("abc");
     fixture.poll("");
-    fixture.guard.confirm();
+    fixture.guard.approve();
     assert_eq!(fixture.poll("abc"), ("abc".into(), None));
-    assert_eq!(fixture.poll(""), ("abc".into(), Some(Reason::Empty)));
+    assert_eq!(fixture.poll(""), ("abc".into(), Some(DeferralReason::Empty)));
 }
 
 #[test]
 fn removal_of_a_flapping_item_is_deferred() {
-    let mut fixture = Scene::new("abcd");
+    let mut fixture = Fixture::new("abcd");
     for _ in 0..3 {
         assert_eq!(fixture.poll("abc").1, None);
         fixture.poll("abcd");
     }
-    assert_eq!(fixture.poll("abc"), ("abcd".into(), Some(Reason::Flapping)));
-    assert_eq!(fixture.poll("abc"), ("abcd".into(), Some(Reason::Flapping)));
+    assert_eq!(fixture.poll("abc"), ("abcd".into(), Some(DeferralReason::Flapping)));
+    assert_eq!(fixture.poll("abc"), ("abcd".into(), Some(DeferralReason::Flapping)));
     assert_eq!(fixture.poll("abc"), ("abc".into(), None));
     fixture.now += INTERVAL * 40;
     fixture.poll("abcd");
@@ -177,7 +177,7 @@ proptest! {
     /// No reported item is ever missing, and a stable response eventually takes effect.
     #[test]
     fn converges_to_a_stable_response(responses in prop::collection::vec("[a-f]{0,6}", 1..30), last in "[a-f]{0,6}") {
-        let mut fixture = Scene::new("abcdef");
+        let mut fixture = Fixture::new("abcdef");
         for response in responses {
             let (served, _) = fixture.poll(&response);
             prop_assert!(set(&response).is_subset(&served.chars().collect()));
@@ -185,14 +185,14 @@ proptest! {
         for _ in 0..4 {
             fixture.poll(&last);
         }
-        prop_assert_eq!(&fixture.present, &set(&last));
+        prop_assert_eq!(&fixture.current, &set(&last));
     }
 
     /// A single response never removes more than `max_shrink` percent of the items.
     #[test]
     fn one_response_never_exceeds_max_shrink(initial in "[a-j]{1,10}", response in "[a-j]{0,10}") {
-        let mut fixture = Scene::new(&initial);
-        let total = fixture.present.len();
+        let mut fixture = Fixture::new(&initial);
+        let total = fixture.current.len();
         let (served, _) = fixture.poll(&response);
         let remaining = set(&initial).intersection(&served.chars().collect()).count();
         prop_assert!((total - remaining) * 100 <= total * 50);

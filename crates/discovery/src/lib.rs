@@ -3,7 +3,7 @@
 //! 1. The spec's sources are reduced to [`Query`] values. Backends with equal queries share one source.
 //! 2. Each query runs as a [`Source`] task (EC2, DNS, etcd or a file) that sends a [`SourceResponse`] or an error. Each
 //!    node runs the Docker source for its own host and publishes the result to the leader.
-//! 3. [`mapping`] converts the responses to the servers of a backend.
+//! 3. [`example_for`] converts the responses to the servers of a backend.
 //! 4. [`guard`] defers removals that are more likely to come from a faulty source than from a real change.
 //! 5. [`evaluator`] combines these steps into an [`Evaluation`], which contains the new endpoints.
 //!
@@ -20,29 +20,29 @@
     )
 )]
 
-pub mod answer;
+pub mod response;
 pub mod dns;
 pub mod docker;
 pub mod ec2;
 pub mod engine;
 pub mod etcd;
 pub mod file;
-mod ground;
+mod address_policy;
 pub mod guard;
-pub mod judge;
+pub mod evaluator;
 pub mod mapping;
-mod pauses;
+mod schedule;
 pub mod query;
 pub mod services;
 pub mod source;
 mod states;
 pub mod status;
-mod wanted;
+mod bindings;
 
-pub use answer::{Address, AddressKind, Answer, Condition, Found, LeftOut, SourceError};
-pub use engine::{Engine, Launch};
+pub use response::{Address, AddressKind, SourceResponse, Readiness, DiscoveredServer, SkippedItem, SourceError};
+pub use engine::{Engine, SourceFactory};
 pub use file::watch::DirectoryWatch;
-pub use judge::{BackendState, Judgement};
+pub use evaluator::{BackendState, Evaluation};
 pub use query::Query;
-pub use source::{Answers, Source, SourceSettings};
+pub use source::{ResponseSender, Source, SourceSettings};
 pub use status::{BackendStatus, SourceStatus, Status};

@@ -6,7 +6,7 @@ use std::net::{IpAddr, SocketAddr};
 use hafleet_model::endpoints::Endpoint;
 use hafleet_model::spec::{DockerSource, Ec2Address, Ec2Source, Server, Source, Standby};
 
-use crate::answer::{AddressKind, Condition, Found, LeftOut};
+use crate::response::{AddressKind, Readiness, DiscoveredServer, SkippedItem};
 
 /// The container label that names the container's backend.
 pub const BACKEND_LABEL: &str = "hafleet.backend";
@@ -16,24 +16,24 @@ pub const NETWORK_LABEL: &str = "hafleet.network";
 
 /// The servers that one source provides for one backend.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub struct Mapped {
+pub struct MappedServers {
     /// The usable servers, ordered by ID.
     pub endpoints: Vec<Endpoint>,
-    pub left_out: Vec<LeftOut>,
+    pub skipped: Vec<SkippedItem>,
 }
 
 /// Converts `servers` to endpoints of `backend`, according to the settings of `source`. `label` is the source name to
 /// store in each endpoint. The result does not depend on the order of `servers`.
-pub fn endpoints(source: &Source, backend: &str, label: &str, servers: &[Found]) -> Mapped {
+pub fn endpoints(source: &Source, backend: &str, label: &str, servers: &[DiscoveredServer]) -> MappedServers {
     let mut sorted: Vec<_> = servers.iter().collect();
     sorted.sort();
-    let mut mapped = Mapped::default();
+    let mut mapped = MappedServers::default();
     for server in sorted {
         match endpoint(source, backend, label, server) {
             Ok(endpoint) => mapped.endpoints.extend(endpoint),
-            Err(reason) => mapped.left_out.push(LeftOut {
-                what: server.id.clone(),
-                why: reason,
+            Err(reason) => mapped.skipped.push(SkippedItem {
+                name: server.id.clone(),
+                reason,
             }),
         }
     }
@@ -42,7 +42,7 @@ pub fn endpoints(source: &Source, backend: &str, label: &str, servers: &[Found])
 
 /// Merges the servers of all of a backend's sources, dropping duplicates of an address and port. If two servers have
 /// the same name, the later one gets its address and port appended.
-pub fn merged(endpoints: impl IntoIterator<Item = Endpoint>) -> Vec<Endpoint> {
+pub fn merge(endpoints: impl IntoIterator<Item = Endpoint>) -> Vec<Endpoint> {
     let mut socket_addrs = BTreeSet::new();
     let mut by_name = BTreeMap::new();
     for mut endpoint in endpoints {
@@ -65,16 +65,16 @@ pub fn merged(endpoints: impl IntoIterator<Item = Endpoint>) -> Vec<Endpoint> {
 pub(crate) fn keep_names(discovered: &mut [Endpoint], stored: &[Endpoint]) {
     let stored: BTreeMap<SocketAddr, &str> = stored
         .iter()
-        .map(|endpoint| (endpoint.place(), endpoint.name.as_str()))
+        .map(|endpoint| (endpoint.socket_addr(), endpoint.name.as_str()))
         .collect();
     // Two sources may find the same server, so addresses are counted instead of entries.
     let mut claimants: BTreeMap<String, BTreeSet<SocketAddr>> = BTreeMap::new();
     for endpoint in &*discovered {
         let socket_addrs = claimants.entry(endpoint.name.clone()).or_default();
-        socket_addrs.insert(endpoint.place());
+        socket_addrs.insert(endpoint.socket_addr());
     }
     for endpoint in discovered {
-        let stored_name = stored.get(&endpoint.place()).copied();
+        let stored_name = stored.get(&endpoint.socket_addr()).copied();
         if stored_name == Some(&endpoint.name) {
             continue;
         }
@@ -89,11 +89,11 @@ pub(crate) fn keep_names(discovered: &mut [Endpoint], stored: &[Endpoint]) {
 }
 
 fn qualified_name(endpoint: &Endpoint) -> String {
-    name_of(&format!("{}-{}", endpoint.name, endpoint.place()))
+    sanitize_name(&format!("{}-{}", endpoint.name, endpoint.socket_addr()))
 }
 
 /// Replaces the characters that HAProxy forbids in names with `-` (Configuration Manual, section 4, "Proxies").
-pub fn name_of(text: &str) -> String {
+pub fn sanitize_name(text: &str) -> String {
     let allowed = |c: char| c.is_ascii_alphanumeric() || "-_.:".contains(c);
     text.chars()
         .map(|c| if allowed(c) { c } else { '-' })
@@ -105,7 +105,7 @@ fn endpoint(
     source: &Source,
     backend: &str,
     label: &str,
-    server: &Found,
+    server: &DiscoveredServer,
 ) -> Result<Option<Endpoint>, String> {
     if let Source::Docker(docker) = source {
         let backend_label = docker.label.as_deref().unwrap_or(backend);
@@ -114,7 +114,7 @@ fn endpoint(
         }
     }
     let mut weight = weight(source, server)?;
-    if server.condition == Condition::SetAside {
+    if server.readiness == Readiness::OutOfService {
         match source {
             Source::Ec2(Ec2Source {
                 standby: Standby::Drain,
@@ -128,7 +128,7 @@ fn endpoint(
         _ => &server.id,
     };
     Ok(Some(Endpoint {
-        name: name_of(name),
+        name: sanitize_name(name),
         address: address(source, server)?,
         port: port(source, server)?,
         weight,
@@ -137,7 +137,7 @@ fn endpoint(
     }))
 }
 
-fn address(source: &Source, server: &Found) -> Result<IpAddr, String> {
+fn address(source: &Source, server: &DiscoveredServer) -> Result<IpAddr, String> {
     let find_address = |kind: &AddressKind| {
         let mut addresses = server.addresses.iter();
         addresses
@@ -156,7 +156,7 @@ fn address(source: &Source, server: &Found) -> Result<IpAddr, String> {
     address.ok_or_else(|| format!("no {missing}"))
 }
 
-fn container_address(docker: &DockerSource, server: &Found) -> Result<IpAddr, String> {
+fn container_address(docker: &DockerSource, server: &DiscoveredServer) -> Result<IpAddr, String> {
     let label = server.labels.get(NETWORK_LABEL);
     if let Some(network) = docker.network.as_ref().or(label) {
         let kind = AddressKind::Network(network.clone());
@@ -176,10 +176,10 @@ fn container_address(docker: &DockerSource, server: &Found) -> Result<IpAddr, St
     }
 }
 
-fn port(source: &Source, server: &Found) -> Result<u16, String> {
+fn port(source: &Source, server: &DiscoveredServer) -> Result<u16, String> {
     let port = match source {
         Source::Ec2(ec2) => match tag(server, ec2.port_tag.as_deref()) {
-            Some(text) => Some(number(ec2.port_tag.as_deref(), text, u16::MAX)?),
+            Some(text) => Some(parse_tag_number(ec2.port_tag.as_deref(), text, u16::MAX)?),
             None => ec2.port,
         },
         Source::Dns(dns) => dns.port.or(server.port),
@@ -194,10 +194,10 @@ fn port(source: &Source, server: &Found) -> Result<u16, String> {
     }
 }
 
-fn weight(source: &Source, server: &Found) -> Result<u16, String> {
+fn weight(source: &Source, server: &DiscoveredServer) -> Result<u16, String> {
     let weight = match source {
         Source::Ec2(ec2) => match tag(server, ec2.weight_tag.as_deref()) {
-            Some(text) => Some(number(ec2.weight_tag.as_deref(), text, Server::MAX_WEIGHT)?),
+            Some(text) => Some(parse_tag_number(ec2.weight_tag.as_deref(), text, Server::MAX_WEIGHT)?),
             None => ec2.weight,
         },
         Source::Dns(dns) => dns.weight.or(server.weight),
@@ -215,12 +215,12 @@ fn weight(source: &Source, server: &Found) -> Result<u16, String> {
     Ok(weight)
 }
 
-fn tag<'f>(server: &'f Found, name: Option<&str>) -> Option<&'f str> {
+fn tag<'f>(server: &'f DiscoveredServer, name: Option<&str>) -> Option<&'f str> {
     let value = server.labels.get(name?)?;
     Some(value.trim()).filter(|value| !value.is_empty())
 }
 
-fn number(tag: Option<&str>, text: &str, max: u16) -> Result<u16, String> {
+fn parse_tag_number(tag: Option<&str>, text: &str, max: u16) -> Result<u16, String> {
     let tag = tag.unwrap_or_default();
     let number = text.parse().ok().filter(|number| *number <= max);
     number.ok_or_else(|| format!("tag {tag} is {text:?}: expected a number up to {max}"))

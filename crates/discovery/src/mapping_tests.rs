@@ -3,10 +3,10 @@ use std::net::Ipv4Addr;
 use hafleet_model::spec::{DnsSource, FileSource};
 
 use super::*;
-use crate::answer::Address;
+use crate::response::Address;
 
-fn found(id: &str, last_octet: u8) -> Found {
-    Found {
+fn discovered_server(id: &str, last_octet: u8) -> DiscoveredServer {
+    DiscoveredServer {
         id: id.into(),
         addresses: vec![Address {
             kind: AddressKind::Private,
@@ -15,18 +15,18 @@ fn found(id: &str, last_octet: u8) -> Found {
         port: None,
         weight: None,
         zone: Some("eu-west-1a".into()),
-        condition: Condition::InService,
+        readiness: Readiness::InService,
         labels: BTreeMap::new(),
     }
 }
 
-fn labelled(id: &str, last_octet: u8, labels: &[(&str, &str)]) -> Found {
+fn labelled(id: &str, last_octet: u8, labels: &[(&str, &str)]) -> DiscoveredServer {
     let labels = labels
         .iter()
         .map(|(name, value)| ((*name).into(), (*value).into()));
-    Found {
+    DiscoveredServer {
         labels: labels.collect(),
-        ..found(id, last_octet)
+        ..discovered_server(id, last_octet)
     }
 }
 
@@ -40,11 +40,11 @@ fn ec2() -> Ec2Source {
     }
 }
 
-fn why(mapped: &Mapped) -> Vec<&str> {
+fn skip_reasons(mapped: &MappedServers) -> Vec<&str> {
     mapped
-        .left_out
+        .skipped
         .iter()
-        .map(|item| item.why.as_str())
+        .map(|item| item.reason.as_str())
         .collect()
 }
 
@@ -59,7 +59,7 @@ fn tags_override_name_port_and_weight() {
         &Source::Ec2(ec2()),
         "app",
         "ec2",
-        &[tagged, found("i-1", 1)],
+        &[tagged, discovered_server("i-1", 1)],
     );
     let actual: Vec<_> = mapped
         .endpoints
@@ -74,20 +74,20 @@ fn unusable_servers_are_skipped_with_a_reason() {
     let servers = [
         labelled("i-1", 1, &[("port", "http")]),
         labelled("i-2", 2, &[("weight", "257")]),
-        Found {
+        DiscoveredServer {
             addresses: Vec::new(),
-            ..found("i-3", 3)
+            ..discovered_server("i-3", 3)
         },
-        Found {
-            condition: Condition::SetAside,
-            ..found("i-4", 4)
+        DiscoveredServer {
+            readiness: Readiness::OutOfService,
+            ..discovered_server("i-4", 4)
         },
-        found("i-5", 5),
+        discovered_server("i-5", 5),
     ];
     let mapped = endpoints(&Source::Ec2(ec2()), "app", "ec2", &servers);
     assert_eq!(mapped.endpoints.len(), 1);
     let fragments = ["number", "256", "no private", "out of service"];
-    for (reason, fragment) in why(&mapped).into_iter().zip(fragments) {
+    for (reason, fragment) in skip_reasons(&mapped).into_iter().zip(fragments) {
         assert!(reason.contains(fragment), "{reason}");
     }
 }
@@ -98,8 +98,8 @@ fn standby_instances_can_be_drained() {
         standby: Standby::Drain,
         ..ec2()
     };
-    let standby = Found {
-        condition: Condition::SetAside,
+    let standby = DiscoveredServer {
+        readiness: Readiness::OutOfService,
         ..labelled("i-1", 1, &[("weight", "50")])
     };
     let mapped = endpoints(&Source::Ec2(source), "app", "ec2", &[standby]);
@@ -112,7 +112,7 @@ fn containers_are_selected_by_label_and_network() {
         kind: AddressKind::Network(name.into()),
         ip: Ipv4Addr::new(172, 17, 0, last_octet).into(),
     };
-    let matching = Found {
+    let matching = DiscoveredServer {
         addresses: vec![network("a", 1), network("b", 2)],
         port: Some(80),
         ..labelled("mine", 1, &[(BACKEND_LABEL, "app")])
@@ -126,12 +126,12 @@ fn containers_are_selected_by_label_and_network() {
     };
     let map = |source| endpoints(&source, "app", "docker", &[matching.clone(), other.clone()]);
     let ambiguous = map(source(None));
-    assert!(ambiguous.endpoints.is_empty() && why(&ambiguous)[0].contains("several networks"));
+    assert!(ambiguous.endpoints.is_empty() && skip_reasons(&ambiguous)[0].contains("several networks"));
     assert_eq!(
         map(source(Some("b"))).endpoints[0].address,
         network("b", 2).ip
     );
-    assert!(why(&map(source(Some("c"))))[0].contains("\"c\""));
+    assert!(skip_reasons(&map(source(Some("c"))))[0].contains("\"c\""));
 }
 
 #[test]
@@ -144,7 +144,7 @@ fn result_is_independent_of_server_order() {
         resolvers: Vec::new(),
         loopback: false,
     });
-    let (first, second) = (found("192.0.2.1", 1), found("192.0.2.2", 2));
+    let (first, second) = (discovered_server("192.0.2.1", 1), discovered_server("192.0.2.2", 2));
     let forward = endpoints(&source, "app", "dns", &[first.clone(), second.clone()]);
     assert_eq!(forward, endpoints(&source, "app", "dns", &[second, first]));
 }
@@ -157,8 +157,8 @@ fn merge_drops_duplicate_addresses_and_qualifies_duplicate_names() {
         weight: None,
         loopback: false,
     });
-    let map_server = |id: &str, last_octet| endpoints(&source, "app", "file", &[found(id, last_octet)]).endpoints;
-    let servers = merged([map_server("a", 1), map_server("b", 1), map_server("a", 2)].concat());
+    let map_server = |id: &str, last_octet| endpoints(&source, "app", "file", &[discovered_server(id, last_octet)]).endpoints;
+    let servers = merge([map_server("a", 1), map_server("b", 1), map_server("a", 2)].concat());
     let names: Vec<_> = servers.iter().map(|endpoint| endpoint.name.as_str()).collect();
     assert_eq!(names, ["a", "a-192.0.2.2:80"]);
 }

@@ -45,20 +45,20 @@ pub struct EtcdQuery {
 
 impl Query {
     /// Returns the query for `source`. The names of the backend and the fleet determine the default etcd prefix.
-    pub fn of(source: &Source, backend: &str, spec: &Spec, fleet: &str) -> Self {
+    pub fn from_source(source: &Source, backend: &str, spec: &Spec, fleet: &str) -> Self {
         match source {
             Source::Ec2(ec2) => Self::Ec2(InstanceQuery {
-                security_groups: set(&ec2.security_groups),
+                security_groups: to_set(&ec2.security_groups),
                 tags: ec2.tags.clone(),
-                auto_scaling_groups: set(&ec2.auto_scaling_groups),
+                auto_scaling_groups: to_set(&ec2.auto_scaling_groups),
                 vpc: ec2.vpc.clone(),
                 filters: ec2
                     .filters
                     .iter()
-                    .map(|(name, values)| (name.clone(), set(values)))
+                    .map(|(name, values)| (name.clone(), to_set(values)))
                     .collect(),
-                regions: set(&ec2.regions),
-                roles: set(&ec2.roles),
+                regions: to_set(&ec2.regions),
+                roles: to_set(&ec2.roles),
             }),
             Source::Dns(dns) => Self::Dns(DnsQuery {
                 name: dns.name.clone(),
@@ -80,7 +80,7 @@ impl Query {
     }
 
     /// Returns the query for etcd services, if the spec enables them.
-    pub fn of_services(spec: &Spec) -> Option<Self> {
+    pub fn for_services(spec: &Spec) -> Option<Self> {
         let source = spec.discovery.services.as_ref()?;
         Some(Self::Services(EtcdQuery {
             endpoints: etcd_endpoints(spec),
@@ -101,7 +101,7 @@ impl Query {
     }
 }
 
-fn set(items: &[String]) -> BTreeSet<String> {
+fn to_set(items: &[String]) -> BTreeSet<String> {
     items.iter().cloned().collect()
 }
 
@@ -109,7 +109,7 @@ fn etcd_endpoints(spec: &Spec) -> BTreeSet<String> {
     spec.discovery
         .etcd
         .as_ref()
-        .map(|etcd| set(&etcd.endpoints))
+        .map(|etcd| to_set(&etcd.endpoints))
         .unwrap_or_default()
 }
 

@@ -8,7 +8,7 @@ use tokio::sync::{Notify, watch};
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 
-use crate::answer::{Answer, SourceError};
+use crate::response::{SourceResponse, SourceError};
 
 /// A provider of servers that is either polled or watched.
 ///
@@ -23,14 +23,14 @@ use crate::answer::{Answer, SourceError};
 #[async_trait]
 pub trait Source: Send + Sync + 'static {
     /// Sends responses and errors to `sender` indefinitely. Dropping the future releases all of its resources.
-    async fn follow(&self, sender: &Answers);
+    async fn discover(&self, sender: &ResponseSender);
 
     /// Runs [`discover`](Self::discover) until `sender` is [stopped](ResponseSender::stopped) or its receivers are
     /// dropped.
-    async fn run(self: Box<Self>, sender: Answers) {
+    async fn run(self: Box<Self>, sender: ResponseSender) {
         tokio::select! {
             () = sender.stopped() => {}
-            () = self.follow(&sender) => {}
+            () = self.discover(&sender) => {}
         }
     }
 }
@@ -55,56 +55,56 @@ impl Default for SourceSettings {
 
 /// The latest response or error of a source.
 #[derive(Debug, Clone)]
-pub struct Reading {
+pub struct SourceUpdate {
     /// The number of updates so far, including this one. It distinguishes consecutive equal responses.
     pub count: u64,
     /// The time at which the source sent the update.
     pub at: Instant,
-    pub result: Result<Answer, SourceError>,
+    pub result: Result<SourceResponse, SourceError>,
 }
 
 /// The channel on which a source sends its updates. Receivers see only the latest update.
 #[derive(Debug, Clone)]
-pub struct Answers {
-    newest: watch::Sender<Option<Reading>>,
+pub struct ResponseSender {
+    latest: watch::Sender<Option<SourceUpdate>>,
     stop: CancellationToken,
     /// Notified after each update, so that the engine can wait for all sources together.
-    told: Option<Arc<Notify>>,
+    notify: Option<Arc<Notify>>,
 }
 
-impl Answers {
+impl ResponseSender {
     /// Creates a sender and its receiver. Cancelling `stop` stops the source.
-    pub fn new(stop: CancellationToken) -> (Self, watch::Receiver<Option<Reading>>) {
+    pub fn new(stop: CancellationToken) -> (Self, watch::Receiver<Option<SourceUpdate>>) {
         let (latest, receiver) = watch::channel(None);
         (
             Self {
-                newest: latest,
+                latest,
                 stop,
-                told: None,
+                notify: None,
             },
             receiver,
         )
     }
 
     /// Makes the sender notify `notify` after each update.
-    pub(crate) fn telling(self, notify: Arc<Notify>) -> Self {
+    pub(crate) fn with_notify(self, notify: Arc<Notify>) -> Self {
         Self {
-            told: Some(notify),
+            notify: Some(notify),
             ..self
         }
     }
 
     /// Replaces the latest update with `result`.
-    pub fn put(&self, result: Result<Answer, SourceError>) {
-        self.newest.send_modify(|update| {
+    pub fn send(&self, result: Result<SourceResponse, SourceError>) {
+        self.latest.send_modify(|update| {
             let count = update.as_ref().map_or(0, |update| update.count) + 1;
-            *update = Some(Reading {
+            *update = Some(SourceUpdate {
                 count,
                 at: Instant::now(),
                 result,
             });
         });
-        if let Some(notify) = &self.told {
+        if let Some(notify) = &self.notify {
             notify.notify_one();
         }
     }
@@ -113,7 +113,7 @@ impl Answers {
     pub async fn stopped(&self) {
         tokio::select! {
             () = self.stop.cancelled() => {}
-            () = self.newest.closed() => {}
+            () = self.latest.closed() => {}
         }
     }
 }

@@ -6,15 +6,15 @@ use hafleet_model::NodeId;
 use hafleet_model::endpoints::Service;
 use tokio::time::Instant;
 
-use crate::answer::{Answer, Found, SourceError};
+use crate::response::{SourceResponse, DiscoveredServer, SourceError};
 use crate::query::Query;
-use crate::source::Reading;
+use crate::source::SourceUpdate;
 
 /// The recorded state of every source.
 #[derive(Debug, Clone, Default)]
 pub(crate) struct SourceStates {
     /// The sources that the leader runs.
-    pub(crate) asked: BTreeMap<Query, SourceState>,
+    pub(crate) by_query: BTreeMap<Query, SourceState>,
     /// The Docker results that each node has published.
     pub(crate) containers: BTreeMap<NodeId, SourceState>,
 }
@@ -24,7 +24,7 @@ pub(crate) struct SourceState {
     /// The number of responses and errors recorded so far.
     pub(crate) count: u64,
     /// The latest response and its time. Later errors do not clear it.
-    pub(crate) answer: Option<(Instant, Answer)>,
+    pub(crate) response: Option<(Instant, SourceResponse)>,
     /// The time of the first of the current consecutive errors, and the latest error.
     pub(crate) error: Option<(Instant, SourceError)>,
     /// The most recent difference between consecutive responses.
@@ -40,19 +40,19 @@ pub struct Change {
     /// The number of removed servers and services.
     pub removed: usize,
     /// The number of servers and services whose attributes changed.
-    pub altered: usize,
+    pub modified: usize,
 }
 
 impl SourceState {
-    pub(crate) fn note(&mut self, update: Reading) {
+    pub(crate) fn record(&mut self, update: SourceUpdate) {
         self.count += 1;
         match update.result {
             Ok(response) => {
                 self.error = None;
-                let previous = self.answer.take().map(|(_, response)| response);
-                let change = change(&previous.unwrap_or_default(), &response, update.at);
+                let previous = self.response.take().map(|(_, response)| response);
+                let change = diff(&previous.unwrap_or_default(), &response, update.at);
                 self.change = change.or(self.change);
-                self.answer = Some((update.at, response));
+                self.response = Some((update.at, response));
             }
             Err(error) => {
                 let since = self.error.as_ref().map_or(update.at, |(since, _)| *since);
@@ -62,12 +62,12 @@ impl SourceState {
     }
 
     /// Returns the latest response, or `None` if the source has never responded.
-    pub(crate) fn answer(&self) -> Option<&Answer> {
-        self.answer.as_ref().map(|(_, response)| response)
+    pub(crate) fn response(&self) -> Option<&SourceResponse> {
+        self.response.as_ref().map(|(_, response)| response)
     }
 }
 
-fn change(before: &Answer, after: &Answer, at: Instant) -> Option<Change> {
+fn diff(before: &SourceResponse, after: &SourceResponse, at: Instant) -> Option<Change> {
     let (old, new) = (items(before), items(after));
     let added = new.keys().filter(|key| !old.contains_key(*key)).count();
     let removed = old.keys().filter(|key| !new.contains_key(*key)).count();
@@ -78,21 +78,21 @@ fn change(before: &Answer, after: &Answer, at: Instant) -> Option<Change> {
         at,
         added,
         removed,
-        altered: modified.count(),
+        modified: modified.count(),
     };
-    (change.added + change.removed + change.altered > 0).then_some(change)
+    (change.added + change.removed + change.modified > 0).then_some(change)
 }
 
 /// An entry of a response that can be added, removed or modified.
 #[derive(PartialEq)]
 enum Item<'a> {
-    Server(&'a Found),
+    Server(&'a DiscoveredServer),
     Service(&'a Service),
 }
 
 /// Indexes the items of a response by whether they are services, and by name.
-fn items(response: &Answer) -> BTreeMap<(bool, &str), Item<'_>> {
-    let servers = response.found.iter();
+fn items(response: &SourceResponse) -> BTreeMap<(bool, &str), Item<'_>> {
+    let servers = response.servers.iter();
     let servers = servers.map(|server| ((false, server.id.as_str()), Item::Server(server)));
     let mut items: BTreeMap<_, _> = servers.collect();
     let services = response.services.iter();
@@ -102,7 +102,7 @@ fn items(response: &Answer) -> BTreeMap<(bool, &str), Item<'_>> {
 
 impl SourceStates {
     /// Drops the state of every source that is not in `queries`.
-    pub(crate) fn keep(&mut self, queries: &BTreeSet<Query>) {
-        self.asked.retain(|query, _| queries.contains(query));
+    pub(crate) fn retain(&mut self, queries: &BTreeSet<Query>) {
+        self.by_query.retain(|query, _| queries.contains(query));
     }
 }

@@ -5,11 +5,11 @@ use std::collections::{BTreeMap, BTreeSet};
 use hafleet_model::Spec;
 use tokio::time::Instant;
 
-use crate::answer::{LeftOut, SourceError};
-use crate::judge::{BackendState, Judgement, SERVICES};
+use crate::response::{SkippedItem, SourceError};
+use crate::evaluator::{BackendState, Evaluation, SERVICES};
 use crate::query::Query;
 use crate::states::{Change, SourceState, SourceStates};
-use crate::wanted;
+use crate::bindings;
 
 /// The status of all sources and of the backends that use them.
 #[derive(Debug, Clone, Default)]
@@ -19,9 +19,9 @@ pub struct Status {
     /// The backends, sorted by name. The entry [`SERVICES`] represents all etcd services.
     pub backends: Vec<BackendStatus>,
     /// Servers that were rejected because of their address.
-    pub refused: BTreeSet<LeftOut>,
+    pub rejected: BTreeSet<SkippedItem>,
     /// Existing loopback servers that are kept although their source does not allow loopback addresses.
-    pub on_loopback: BTreeSet<LeftOut>,
+    pub on_loopback: BTreeSet<SkippedItem>,
 }
 
 #[derive(Debug, Clone)]
@@ -33,15 +33,15 @@ pub struct SourceStatus {
     /// The backends that use this source.
     pub backends: BTreeSet<String>,
     /// The time of the latest response, or `None` if the source has never responded.
-    pub answered: Option<Instant>,
+    pub responded_at: Option<Instant>,
     /// The number of servers and services in the latest response.
-    pub found: usize,
+    pub item_count: usize,
     /// The most recent difference between consecutive responses.
     pub change: Option<Change>,
     /// The time since which the source has been failing, and its latest error.
     pub error: Option<(Instant, SourceError)>,
     /// The items that cannot be used.
-    pub left_out: BTreeSet<LeftOut>,
+    pub skipped: BTreeSet<SkippedItem>,
     /// The warnings of the last response.
     pub warnings: BTreeSet<String>,
 }
@@ -58,9 +58,9 @@ pub(crate) fn status(
     spec: &Spec,
     fleet: &str,
     states: &SourceStates,
-    evaluation: &Judgement,
+    evaluation: &Evaluation,
 ) -> Status {
-    let bindings = wanted::parts(spec, &evaluation.endpoints.services, fleet);
+    let bindings = bindings::source_bindings(spec, &evaluation.endpoints.services, fleet);
     let mut backends_by_query: BTreeMap<&Query, BTreeSet<String>> = BTreeMap::new();
     for binding in &bindings {
         backends_by_query
@@ -68,7 +68,7 @@ pub(crate) fn status(
             .or_default()
             .insert(binding.backend.clone());
     }
-    let services = Query::of_services(spec);
+    let services = Query::for_services(spec);
     if let Some(query) = &services {
         backends_by_query.entry(query).or_default().insert(SERVICES.to_owned());
     }
@@ -77,7 +77,7 @@ pub(crate) fn status(
     for (query, backends) in backends_by_query {
         if *query == Query::Docker {
             let per_node = states.containers.iter().map(|(node, state)| {
-                source(
+                source_status(
                     format!("docker {node}"),
                     query,
                     backends.clone(),
@@ -88,8 +88,8 @@ pub(crate) fn status(
             sources.extend(per_node);
             continue;
         }
-        let state = states.asked.get(query).unwrap_or(&empty_state);
-        sources.push(source(query.to_string(), query, backends, state, evaluation));
+        let state = states.by_query.get(query).unwrap_or(&empty_state);
+        sources.push(source_status(query.to_string(), query, backends, state, evaluation));
     }
     let backends = evaluation
         .backends
@@ -99,34 +99,34 @@ pub(crate) fn status(
             servers: if name == SERVICES {
                 evaluation.endpoints.services.len()
             } else {
-                evaluation.endpoints.of(name).len()
+                evaluation.endpoints.for_backend(name).len()
             },
             state: state.clone(),
         });
     Status {
         sources,
         backends: backends.collect(),
-        refused: evaluation.refused.clone(),
+        rejected: evaluation.rejected.clone(),
         on_loopback: evaluation.on_loopback.clone(),
     }
 }
 
-fn source(
+fn source_status(
     name: String,
     query: &Query,
     backends: BTreeSet<String>,
     state: &SourceState,
-    evaluation: &Judgement,
+    evaluation: &Evaluation,
 ) -> SourceStatus {
-    let response = state.answer();
+    let response = state.response();
     SourceStatus {
         kind: query.kind(),
         backends,
-        answered: state.answer.as_ref().map(|(at, _)| *at),
-        found: response.map_or(0, |response| response.found.len() + response.services.len()),
+        responded_at: state.response.as_ref().map(|(at, _)| *at),
+        item_count: response.map_or(0, |response| response.servers.len() + response.services.len()),
         change: state.change,
         error: state.error.clone(),
-        left_out: evaluation.left_out.get(&name).cloned().unwrap_or_default(),
+        skipped: evaluation.skipped.get(&name).cloned().unwrap_or_default(),
         warnings: response
             .map(|response| response.warnings.clone())
             .unwrap_or_default(),

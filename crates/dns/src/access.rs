@@ -5,7 +5,7 @@ use std::collections::BTreeSet;
 use hafleet_model::spec::PublishedName;
 
 use crate::fence::Ownership;
-use crate::provider::{Change, ProviderError, Zones};
+use crate::provider::{Change, ProviderError, ZoneLookup};
 use crate::record::{RecordSet, RecordType};
 
 /// Checks that this node can read the zone of `record` and may write to it.
@@ -15,7 +15,7 @@ use crate::record::{RecordSet, RecordType};
 ///
 /// # Errors
 /// Fails if the zone cannot be read, or if the write fails for any reason other than its content.
-pub async fn check_access(zones: &dyn Zones, record: &PublishedName) -> Result<(), ProviderError> {
+pub async fn check_access(zones: &dyn ZoneLookup, record: &PublishedName) -> Result<(), ProviderError> {
     let provider = zones.open(&record.provider, &record.zone).await?;
     provider.records_at(&BTreeSet::new()).await?;
     let name = Ownership::record_name(&record.name);

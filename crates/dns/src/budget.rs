@@ -6,17 +6,17 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use hafleet_kit::Rate;
+use hafleet_kit::RateQuota;
 use parking_lot::Mutex;
 use tokio::time::Instant;
 
 /// The minimum time between requests after the first throttling error. Each further error doubles it.
-const FIRST_DISTANCE: Duration = Duration::from_millis(250);
+const INITIAL_SPACING: Duration = Duration::from_millis(250);
 
-const LONGEST_DISTANCE: Duration = Duration::from_secs(2);
+const MAX_SPACING: Duration = Duration::from_secs(2);
 
 /// The time after the last throttling error at which requests are no longer spaced out.
-const RECOVERY: Duration = Duration::from_secs(30);
+const RECOVERY_TIME: Duration = Duration::from_secs(30);
 
 /// A token bucket for requests. Clones share the bucket.
 ///
@@ -27,44 +27,44 @@ pub struct Budget(Arc<Mutex<State>>);
 
 #[derive(Debug)]
 struct State {
-    rate: Rate,
+    rate: RateQuota,
     /// The time at which the bucket is full again.
     full_at: Option<Instant>,
     /// The time for which the latest request was scheduled.
-    last: Option<Instant>,
+    last_request: Option<Instant>,
     /// The minimum time between requests, and the time of the throttling error that set it.
-    distance: Option<(Duration, Instant)>,
+    spacing: Option<(Duration, Instant)>,
 }
 
 impl Budget {
     /// Allows `per_second` requests per second (at least one), with a burst of the same size.
     pub fn new(per_second: u16) -> Self {
         let second = Duration::from_secs(1);
-        Self::of(second / u32::from(per_second.max(1)), second)
+        Self::with_rate(second / u32::from(per_second.max(1)), second)
     }
 
     /// Allows one request per `interval`, with a burst of `burst` requests.
-    pub fn slow(interval: Duration, burst: u32) -> Self {
-        Self::of(interval, interval * burst)
+    pub fn with_interval(interval: Duration, burst: u32) -> Self {
+        Self::with_rate(interval, interval * burst)
     }
 
-    fn of(interval: Duration, burst: Duration) -> Self {
+    fn with_rate(interval: Duration, burst: Duration) -> Self {
         Self(Arc::new(Mutex::new(State {
-            rate: Rate::new(interval, burst),
+            rate: RateQuota::new(interval, burst),
             full_at: None,
-            last: None,
-            distance: None,
+            last_request: None,
+            spacing: None,
         })))
     }
 
     /// Changes the rate to `per_second` requests per second (at least one).
-    pub fn set(&self, per_second: u16) {
+    pub fn set_rate(&self, per_second: u16) {
         let second = Duration::from_secs(1);
-        self.0.lock().rate = Rate::new(second / u32::from(per_second.max(1)), second);
+        self.0.lock().rate = RateQuota::new(second / u32::from(per_second.max(1)), second);
     }
 
     /// Waits until another request is allowed. The token is spent even if the future is dropped.
-    pub async fn turn(&self) {
+    pub async fn acquire(&self) {
         tokio::time::sleep_until(self.reserve()).await;
     }
 
@@ -72,9 +72,9 @@ impl Budget {
     ///
     /// # Errors
     /// Returns the time until the next token is available.
-    pub fn take(&self) -> Result<(), Duration> {
+    pub fn try_acquire(&self) -> Result<(), Duration> {
         let mut state = self.0.lock();
-        let (full_at, wait) = state.rate.using(state.full_at, Instant::now());
+        let (full_at, wait) = state.rate.reserve(state.full_at, Instant::now());
         if !wait.is_zero() {
             return Err(wait);
         }
@@ -83,31 +83,31 @@ impl Budget {
     }
 
     /// Increases the spacing between requests temporarily, after a throttling error.
-    pub fn throttled(&self) {
+    pub fn record_throttling(&self) {
         let mut state = self.0.lock();
         let now = Instant::now();
-        let spacing = state.distance(now).map_or(FIRST_DISTANCE, |old| old * 2);
-        state.distance = Some((spacing.min(LONGEST_DISTANCE), now));
+        let spacing = state.spacing_at(now).map_or(INITIAL_SPACING, |old| old * 2);
+        state.spacing = Some((spacing.min(MAX_SPACING), now));
     }
 
     fn reserve(&self) -> Instant {
         let mut state = self.0.lock();
         let now = Instant::now();
-        let (full_at, wait) = state.rate.using(state.full_at, now);
+        let (full_at, wait) = state.rate.reserve(state.full_at, now);
         state.full_at = Some(full_at);
         let scheduled = now + wait;
-        let last_and_spacing = state.last.zip(state.distance(now));
+        let last_and_spacing = state.last_request.zip(state.spacing_at(now));
         let scheduled = last_and_spacing.map_or(scheduled, |(last, spacing)| scheduled.max(last + spacing));
-        state.last = Some(scheduled);
+        state.last_request = Some(scheduled);
         scheduled
     }
 }
 
 impl State {
     /// Returns the minimum time between requests, or `None` if there was no recent throttling.
-    fn distance(&self, now: Instant) -> Option<Duration> {
-        let (spacing, since) = self.distance?;
-        (now.saturating_duration_since(since) < RECOVERY).then_some(spacing)
+    fn spacing_at(&self, now: Instant) -> Option<Duration> {
+        let (spacing, since) = self.spacing?;
+        (now.saturating_duration_since(since) < RECOVERY_TIME).then_some(spacing)
     }
 }
 
@@ -120,11 +120,11 @@ mod tests {
         let budget = Budget::new(5);
         let started = Instant::now();
         for _ in 0..5 {
-            budget.turn().await;
+            budget.acquire().await;
         }
         assert_eq!(started.elapsed(), Duration::ZERO);
         for _ in 0..10 {
-            budget.turn().await;
+            budget.acquire().await;
         }
         assert_eq!(started.elapsed().as_secs(), 2);
     }
@@ -135,38 +135,38 @@ mod tests {
         tokio::time::advance(Duration::from_secs(60)).await;
         let started = Instant::now();
         for _ in 0..4 {
-            budget.turn().await;
+            budget.acquire().await;
         }
         assert_eq!(started.elapsed().as_secs(), 1);
     }
 
     #[tokio::test(start_paused = true)]
     async fn try_acquire_returns_the_wait_time() {
-        let budget = Budget::slow(Duration::from_secs(2), 3);
+        let budget = Budget::with_interval(Duration::from_secs(2), 3);
         for _ in 0..3 {
-            budget.take().unwrap();
+            budget.try_acquire().unwrap();
         }
-        assert_eq!(budget.take(), Err(Duration::from_secs(2)));
+        assert_eq!(budget.try_acquire(), Err(Duration::from_secs(2)));
         tokio::time::advance(Duration::from_secs(2)).await;
-        budget.take().unwrap();
-        assert!(budget.take().is_err());
+        budget.try_acquire().unwrap();
+        assert!(budget.try_acquire().is_err());
     }
 
     #[tokio::test(start_paused = true)]
     async fn throttling_spaces_out_requests_temporarily() {
         let budget = Budget::new(5);
-        budget.turn().await;
+        budget.acquire().await;
         for spacing in [250, 500, 1000, 2000, 2000] {
-            budget.throttled();
+            budget.record_throttling();
             let started = Instant::now();
-            budget.turn().await;
-            budget.turn().await;
+            budget.acquire().await;
+            budget.acquire().await;
             assert_eq!(started.elapsed().as_millis(), 2 * spacing);
         }
-        tokio::time::advance(RECOVERY).await;
+        tokio::time::advance(RECOVERY_TIME).await;
         let started = Instant::now();
         for _ in 0..5 {
-            budget.turn().await;
+            budget.acquire().await;
         }
         assert_eq!(started.elapsed(), Duration::ZERO);
     }

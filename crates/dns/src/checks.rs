@@ -10,9 +10,9 @@ use hafleet_model::NodeId;
 use hafleet_model::spec::{PublishedName, Routing};
 
 use crate::provider::ProviderError;
-use crate::record::normal;
-use crate::service::{NodeEvidence, Service};
-use crate::wanted::HealthChecks;
+use crate::record::normalize_name;
+use crate::service::{NodeObservation, NodeSelection};
+use crate::desired::HealthCheckIds;
 
 /// Identifies a health check within a fleet.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Hash)]
@@ -32,20 +32,20 @@ pub enum CheckSubject {
 
 /// The desired configuration of a health check.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct WantedCheck {
+pub struct DesiredCheck {
     pub key: CheckKey,
-    pub looks_at: LooksAt,
+    pub target: CheckTarget,
 }
 
 /// The endpoint or child checks that determine the result of a health check.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum LooksAt {
+pub enum CheckTarget {
     /// A port on a node.
     Port {
         address: IpAddr,
         port: u16,
         /// The HTTP request to send, or `None` if a TCP connection is sufficient.
-        page: Option<Page>,
+        http: Option<HttpCheck>,
         interval: Duration,
         /// The number of consecutive failures after which the node is unhealthy.
         fall: u16,
@@ -56,7 +56,7 @@ pub enum LooksAt {
 
 /// The request of an HTTP health check, which passes on a status from 200 to 399.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
-pub struct Page {
+pub struct HttpCheck {
     /// The host name, which selects HAProxy's route and certificate.
     pub host: String,
     pub path: String,
@@ -64,14 +64,14 @@ pub struct Page {
     pub tls: bool,
 }
 
-impl Page {
+impl HttpCheck {
     /// Returns the request for the health check of `published`, or `None` if the check has no path. The request uses
     /// HTTPS if the check's port is in `tls_ports`.
-    pub fn of(published: &PublishedName, tls_ports: &BTreeSet<u16>) -> Option<Self> {
+    pub fn for_name(published: &PublishedName, tls_ports: &BTreeSet<u16>) -> Option<Self> {
         let check = published.health_check.as_ref()?;
         Some(Self {
             // Replace the wildcard with an arbitrary label that it matches.
-            host: normal(&published.name).replacen('*', "health-check", 1),
+            host: normalize_name(&published.name).replacen('*', "health-check", 1),
             path: check.path.clone()?,
             tls: tls_ports.contains(&check.port),
         })
@@ -80,13 +80,13 @@ impl Page {
 
 /// The result of one pass over a zone's health checks.
 #[derive(Debug, Clone, Default)]
-pub struct Kept {
+pub struct CheckSyncResult {
     /// The IDs of the desired checks that exist.
     pub ids: BTreeMap<CheckKey, String>,
     /// The reason why other desired checks are missing.
-    pub trouble: Option<ProviderError>,
+    pub error: Option<ProviderError>,
     /// The delay until the rate limit allows more checks to be created, or `None` if no check is waiting for it.
-    pub rest_after: Option<Duration>,
+    pub retry_after: Option<Duration>,
 }
 
 /// Returns whether `address` is reachable from the internet. Route 53 rejects health checks for other addresses (Amazon
@@ -107,7 +107,7 @@ pub fn is_checkable(address: IpAddr) -> bool {
 }
 
 /// Returns the first published address of `node` that a health check can reach.
-fn address(published: &PublishedName, node: &NodeEvidence) -> Option<IpAddr> {
+fn check_address(published: &PublishedName, node: &NodeObservation) -> Option<IpAddr> {
     let mut kinds = published.addresses.iter();
     kinds.find_map(|kind| {
         let address = node.addresses.get(kind)?;
@@ -116,46 +116,46 @@ fn address(published: &PublishedName, node: &NodeEvidence) -> Option<IpAddr> {
 }
 
 /// Returns the published nodes that need a health check but have no address that it could reach.
-pub fn uncheckable<'a>(
+pub fn uncheckable_nodes<'a>(
     published: &PublishedName,
-    nodes: &'a BTreeMap<NodeId, NodeEvidence>,
-    selection: &Service,
+    nodes: &'a BTreeMap<NodeId, NodeObservation>,
+    selection: &NodeSelection,
 ) -> Vec<&'a NodeId> {
     let nodes = nodes.iter();
     let needing_check =
         nodes.filter(|(id, _)| published.health_check.is_some() && selection.published.contains(*id));
     needing_check
-        .filter(|(_, node)| address(published, node).is_none())
+        .filter(|(_, node)| check_address(published, node).is_none())
         .map(|(id, _)| id)
         .collect()
 }
 
 /// Returns the desired health checks of a name, with child checks before their parent. `tls_ports` are the ports on
 /// which HAProxy terminates TLS.
-pub fn wanted_checks(
+pub fn desired_checks(
     published: &PublishedName,
-    nodes: &BTreeMap<NodeId, NodeEvidence>,
-    selection: &Service,
+    nodes: &BTreeMap<NodeId, NodeObservation>,
+    selection: &NodeSelection,
     tls_ports: &BTreeSet<u16>,
-) -> Vec<WantedCheck> {
+) -> Vec<DesiredCheck> {
     let Some(check) = &published.health_check else {
         return Vec::new();
     };
-    let name = normal(&published.name);
+    let name = normalize_name(&published.name);
     let key = |subject| CheckKey {
         name: name.clone(),
         subject,
     };
-    let address = |id: &NodeId| address(published, nodes.get(id)?);
+    let address = |id: &NodeId| check_address(published, nodes.get(id)?);
     let members = selection.published.union(&selection.draining);
     let mut checks: Vec<_> = members
         .filter_map(|id| {
-            Some(WantedCheck {
+            Some(DesiredCheck {
                 key: key(CheckSubject::Node(id.clone())),
-                looks_at: LooksAt::Port {
+                target: CheckTarget::Port {
                     address: address(id)?,
                     port: check.port,
-                    page: Page::of(published, tls_ports),
+                    http: HttpCheck::for_name(published, tls_ports),
                     interval: check.interval.duration(),
                     fall: check.fall,
                 },
@@ -163,16 +163,16 @@ pub fn wanted_checks(
         })
         .collect();
     if let Routing::Failover { primary } = &published.routing {
-        let is_primary = |desired: &&WantedCheck| matches!(&desired.key.subject, CheckSubject::Node(id) if primary.contains(id));
+        let is_primary = |desired: &&DesiredCheck| matches!(&desired.key.subject, CheckSubject::Node(id) if primary.contains(id));
         let children: Vec<_> = checks
             .iter()
             .filter(is_primary)
             .map(|desired| desired.key.clone())
             .collect();
         if !children.is_empty() {
-            checks.push(WantedCheck {
+            checks.push(DesiredCheck {
                 key: key(CheckSubject::Primaries),
-                looks_at: LooksAt::AnyOf(children),
+                target: CheckTarget::AnyOf(children),
             });
         }
     }
@@ -180,15 +180,15 @@ pub fn wanted_checks(
 }
 
 /// Selects the health check IDs of `name` from `ids`.
-pub fn checks_of(name: &str, ids: &BTreeMap<CheckKey, String>) -> HealthChecks {
-    let name = normal(name);
-    let mut checks = HealthChecks::default();
+pub fn check_ids_for(name: &str, ids: &BTreeMap<CheckKey, String>) -> HealthCheckIds {
+    let name = normalize_name(name);
+    let mut checks = HealthCheckIds::default();
     for (key, id) in ids.iter().filter(|(key, _)| key.name == name) {
         match &key.subject {
             CheckSubject::Node(node) => {
-                checks.of_nodes.insert(node.clone(), id.clone());
+                checks.by_node.insert(node.clone(), id.clone());
             }
-            CheckSubject::Primaries => checks.of_primaries = Some(id.clone()),
+            CheckSubject::Primaries => checks.primaries = Some(id.clone()),
         }
     }
     checks

@@ -31,7 +31,7 @@ pub struct Ownership {
     pub nonce: u64,
     /// The fingerprint of the fleet's root CA, which distinguishes fleets with the same name. Older agents do not write
     /// it.
-    pub authority: Option<String>,
+    pub ca_fingerprint: Option<String>,
 }
 
 /// A TXT value that is not a valid ownership record.
@@ -47,7 +47,7 @@ impl Ownership {
         // A wildcard is only valid as the first label.
         format!(
             "_hafleet.{}",
-            crate::record::normal(name).replace('*', "wildcard")
+            crate::record::normalize_name(name).replace('*', "wildcard")
         )
     }
 
@@ -61,7 +61,7 @@ impl Ownership {
     ///
     /// # Errors
     /// Fails if the set is not an ownership record. The name then has an unknown owner and must not be modified.
-    pub fn read(record: &RecordSet) -> Result<Self, OwnershipError> {
+    pub fn from_record(record: &RecordSet) -> Result<Self, OwnershipError> {
         let invalid = || OwnershipError {
             found: format!("{:?}", record.data).chars().take(200).collect(),
         };
@@ -82,7 +82,7 @@ impl Ownership {
             leader: leader.clone(),
             sequence: self.sequence.saturating_add(1),
             nonce,
-            authority: self.authority.clone(),
+            ca_fingerprint: self.ca_fingerprint.clone(),
         }
     }
 }
@@ -95,7 +95,7 @@ impl fmt::Display for Ownership {
             leader,
             sequence,
             nonce,
-            authority,
+            ca_fingerprint: authority,
         } = self;
         write!(
             f,
@@ -114,13 +114,13 @@ impl FromStr for Ownership {
     type Err = OwnershipError;
 
     fn from_str(text: &str) -> Result<Self, OwnershipError> {
-        read(text).ok_or_else(|| OwnershipError {
+        parse_ownership(text).ok_or_else(|| OwnershipError {
             found: text.chars().take(200).collect(),
         })
     }
 }
 
-fn read(text: &str) -> Option<Ownership> {
+fn parse_ownership(text: &str) -> Option<Ownership> {
     let mut fields = text.strip_prefix(HERITAGE)?.strip_prefix(',')?.split(',');
     let mut next_field = |name: &str| {
         fields
@@ -135,7 +135,7 @@ fn read(text: &str) -> Option<Ownership> {
         leader: NodeId::new(next_field("leader")?).ok()?,
         sequence: next_field("sequence")?.parse().ok()?,
         nonce: u64::from_str_radix(&next_field("nonce")?, 16).ok()?,
-        authority: next_field("authority"),
+        ca_fingerprint: next_field("authority"),
     })
 }
 
@@ -152,7 +152,7 @@ mod tests {
             leader: NodeId::new("lb-1").unwrap(),
             sequence: 3,
             nonce: 0xabc,
-            authority: None,
+            ca_fingerprint: None,
         }
     }
 
@@ -160,7 +160,7 @@ mod tests {
     fn ca_fingerprint_is_optional() {
         let old = ownership().to_string();
         let with_fingerprint = Ownership {
-            authority: Some("0a1b".to_owned()),
+            ca_fingerprint: Some("0a1b".to_owned()),
             ..ownership()
         };
         assert_eq!(with_fingerprint.to_string(), format!("{old},authority=0a1b"));
@@ -172,7 +172,7 @@ mod tests {
     fn ownership_record_round_trips() {
         let record = ownership().record("*.Example.com.");
         assert_eq!(record.key.name, "_hafleet.wildcard.example.com");
-        assert_eq!(Ownership::read(&record), Ok(ownership()));
+        assert_eq!(Ownership::from_record(&record), Ok(ownership()));
     }
 
     #[test]

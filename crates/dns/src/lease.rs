@@ -13,20 +13,20 @@ pub struct Claimant {
     pub fleet: FleetName,
     /// The fingerprints of the fleet's trusted root CAs. New ownership records contain the first. If the list is empty,
     /// fleets with the same name are not distinguished.
-    pub authorities: Vec<String>,
+    pub ca_fingerprints: Vec<String>,
     pub node: NodeId,
     pub term: Term,
     /// Whether a quorum of the fleet's known nodes is alive, from this leader's point of view.
-    pub has_majority: bool,
+    pub has_quorum: bool,
 }
 
 impl Claimant {
     /// Returns whether `ownership` belongs to this leader's fleet. A record without a CA fingerprint was written by an
     /// older agent, so only its fleet name is compared.
     pub fn owns(&self, ownership: &Ownership) -> bool {
-        let is_trusted = |fingerprint: &String| self.authorities.contains(fingerprint);
-        let is_same_ca = ownership.authority.as_ref().is_none_or(is_trusted);
-        ownership.fleet == self.fleet && (self.authorities.is_empty() || is_same_ca)
+        let is_trusted = |fingerprint: &String| self.ca_fingerprints.contains(fingerprint);
+        let is_same_ca = ownership.ca_fingerprint.as_ref().is_none_or(is_trusted);
+        ownership.fleet == self.fleet && (self.ca_fingerprints.is_empty() || is_same_ca)
     }
 }
 
@@ -38,7 +38,7 @@ pub enum Lease {
     /// The name has no owner.
     Free,
     /// The claimant may take over from the last writer.
-    Take,
+    Acquirable,
     /// The claimant may take over if there is no write for this much longer.
     Wait(Duration),
     /// Another leader made the last write in the same term. Only a higher term breaks the tie.
@@ -58,7 +58,7 @@ pub enum Lease {
 
 impl Lease {
     pub fn may_write(&self) -> bool {
-        matches!(self, Self::Held | Self::Free | Self::Take)
+        matches!(self, Self::Held | Self::Free | Self::Acquirable)
     }
 }
 
@@ -70,7 +70,7 @@ pub fn renewal_interval(lease_ttl: Duration) -> Duration {
 /// Evaluates whether `claimant` may write a name with the given `ownership`.
 ///
 /// `unchanged` is how long the claimant has observed the same ownership record, on its own monotonic clock.
-pub fn lease(
+pub fn evaluate_lease(
     claimant: &Claimant,
     ownership: Option<&Ownership>,
     unchanged: Duration,
@@ -95,12 +95,12 @@ pub fn lease(
             leader: ownership.leader.clone(),
         };
     }
-    match (claimant.has_majority, ownership.term < claimant.term) {
-        (true, true) => Lease::Take,
+    match (claimant.has_quorum, ownership.term < claimant.term) {
+        (true, true) => Lease::Acquirable,
         (true, false) => Lease::Tied {
             leader: ownership.leader.clone(),
         },
-        (false, true) if is_expired => Lease::Take,
+        (false, true) if is_expired => Lease::Acquirable,
         (false, true) => wait,
         (false, false) => Lease::Tied {
             leader: ownership.leader.clone(),
@@ -121,33 +121,33 @@ mod tests {
     fn claimant(term: u64, has_quorum: bool) -> Claimant {
         Claimant {
             fleet: FleetName::new("shop").unwrap(),
-            authorities: vec!["a1".to_owned(), "a2".to_owned()],
+            ca_fingerprints: vec!["a1".to_owned(), "a2".to_owned()],
             node: node("a"),
             term: Term(term),
-            has_majority: has_quorum,
+            has_quorum,
         }
     }
 
-    fn seen(fleet: &str, leader: &str, term: u64) -> Ownership {
+    fn written_by(fleet: &str, leader: &str, term: u64) -> Ownership {
         Ownership {
             fleet: FleetName::new(fleet).unwrap(),
             term: Term(term),
             leader: node(leader),
             sequence: 1,
             nonce: 1,
-            authority: None,
+            ca_fingerprint: None,
         }
     }
 
-    fn ask(claimant: &Claimant, ownership: &Ownership, secs: u64) -> Lease {
-        lease(claimant, Some(ownership), Duration::from_secs(secs), TTL)
+    fn lease_after(claimant: &Claimant, ownership: &Ownership, secs: u64) -> Lease {
+        evaluate_lease(claimant, Some(ownership), Duration::from_secs(secs), TTL)
     }
 
     #[test]
     fn higher_term_with_quorum_takes_over_immediately() {
         assert_eq!(
-            ask(&claimant(3, true), &seen("shop", "b", 2), 0),
-            Lease::Take
+            lease_after(&claimant(3, true), &written_by("shop", "b", 2), 0),
+            Lease::Acquirable
         );
     }
 
@@ -155,20 +155,20 @@ mod tests {
     fn takeover_without_quorum_waits_for_expiry() {
         let minority = claimant(3, false);
         assert_eq!(
-            ask(&minority, &seen("shop", "b", 2), 20),
+            lease_after(&minority, &written_by("shop", "b", 2), 20),
             Lease::Wait(Duration::from_secs(40))
         );
-        assert_eq!(ask(&minority, &seen("shop", "b", 2), 60), Lease::Take);
+        assert_eq!(lease_after(&minority, &written_by("shop", "b", 2), 60), Lease::Acquirable);
     }
 
     #[test]
     fn no_takeover_from_higher_or_equal_term() {
         for has_quorum in [true, false] {
             let claimant = claimant(3, has_quorum);
-            let later = ask(&claimant, &seen("shop", "b", 4), 9_999);
+            let later = lease_after(&claimant, &written_by("shop", "b", 4), 9_999);
             assert!(matches!(later, Lease::Superseded { term: Term(4), .. }));
             assert!(matches!(
-                ask(&claimant, &seen("shop", "b", 3), 9_999),
+                lease_after(&claimant, &written_by("shop", "b", 3), 9_999),
                 Lease::Tied { .. }
             ));
         }
@@ -177,25 +177,25 @@ mod tests {
     #[test]
     fn own_lease_is_held_and_unowned_name_is_free() {
         assert_eq!(
-            ask(&claimant(3, false), &seen("shop", "a", 3), 0),
+            lease_after(&claimant(3, false), &written_by("shop", "a", 3), 0),
             Lease::Held
         );
         assert_eq!(
-            lease(&claimant(3, false), None, Duration::ZERO, TTL),
+            evaluate_lease(&claimant(3, false), None, Duration::ZERO, TTL),
             Lease::Free
         );
         assert_eq!(
-            ask(&claimant(4, true), &seen("shop", "a", 3), 0),
-            Lease::Take
+            lease_after(&claimant(4, true), &written_by("shop", "a", 3), 0),
+            Lease::Acquirable
         );
     }
 
     #[test]
     fn same_fleet_name_with_another_ca_is_foreign() {
-        let mut ownership = seen("shop", "a", 3);
+        let mut ownership = written_by("shop", "a", 3);
         for (fingerprint, is_own) in [(None, true), (Some("a2"), true), (Some("b1"), false)] {
-            ownership.authority = fingerprint.map(str::to_owned);
-            let lease = ask(&claimant(3, true), &ownership, 9_999);
+            ownership.ca_fingerprint = fingerprint.map(str::to_owned);
+            let lease = lease_after(&claimant(3, true), &ownership, 9_999);
             assert_eq!(lease == Lease::Held, is_own, "{fingerprint:?}");
             assert_eq!(matches!(lease, Lease::Foreign { .. }), !is_own);
         }
@@ -203,7 +203,7 @@ mod tests {
 
     #[test]
     fn name_of_another_fleet_is_never_writable() {
-        let foreign = ask(&claimant(9, true), &seen("other", "a", 1), 9_999);
+        let foreign = lease_after(&claimant(9, true), &written_by("other", "a", 1), 9_999);
         assert!(matches!(foreign, Lease::Foreign { .. }) && !foreign.may_write());
     }
 }

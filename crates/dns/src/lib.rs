@@ -4,12 +4,12 @@
 //!
 //! Planning is pure:
 //!
-//! - [`service`] selects the nodes to publish, and [`capacity`] limits them to what a name can hold.
+//! - [`select_nodes`] selects the nodes to publish, and [`capacity`] limits them to what a name can hold.
 //! - [`desired`] converts the selected nodes into record sets.
 //! - [`plan`] compares those with the zone's current records and builds batches of changes. Removals go first, and are
 //!   sent separately if the provider rejects the other changes.
 //! - [`fence`] makes each batch a compare-and-swap on the name's ownership record, so that only one of two competing
-//!   leaders can write. [`lease`] decides which leader may try.
+//!   leaders can write. [`evaluate_lease`] decides which leader may try.
 //!
 //! # Publishing
 //!
@@ -17,10 +17,10 @@
 //! when the node becomes leader, and drops it when the node loses leadership. In between, the caller repeats these
 //! steps:
 //!
-//! 1. Build a [`PublicationInput`] from the [`Claimant`](lease::Claimant), a [`service::NodeObservation`] for each
+//! 1. Build a [`PublicationInput`] from the [`Claimant`](evaluate_lease::Claimant), a [`select_nodes::NodeObservation`] for each
 //!    node, and the spec's `dns` section.
 //! 2. Call [`Publisher::run_round`] and inspect the [`RoundReport`](publisher::RoundReport). If it has a
-//!    [`rival`](publisher::RoundReport::rival), this node must step down or claim a higher term.
+//!    [`superseding_term`](publisher::RoundReport::rival), this node must step down or claim a higher term.
 //!    [`zone_errors`](publisher::RoundReport::zone_errors) shows whether this node can publish at all, and
 //!    [`names`](publisher::RoundReport::names) has the status of each name.
 //! 3. Wait until the input changes or [`next_round_in`](publisher::RoundReport::next_round_in) has elapsed.
@@ -45,17 +45,17 @@ pub mod publisher;
 pub mod record;
 #[cfg(feature = "providers")]
 pub mod rfc2136;
-pub mod room;
+pub mod capacity;
 #[cfg(feature = "providers")]
 pub mod route53;
 pub mod service;
-pub mod wanted;
+pub mod desired;
 #[cfg(feature = "providers")]
 pub mod zones;
 
 pub use access::check_access;
 pub use budget::Budget;
 pub use fence::Ownership;
-pub use provider::{Provider, ProviderError, Zones};
+pub use provider::{Provider, ProviderError, ZoneLookup};
 pub use publisher::{PublicationInput, Publisher};
 pub use record::{RecordData, RecordSet, RecordType};

@@ -7,12 +7,12 @@ use hafleet_model::FleetName;
 
 use crate::fence::Ownership;
 use crate::provider::Change;
-use crate::record::{Policy, RecordData, RecordKey, RecordSet, RecordType, normal};
-use crate::wanted::identifier_prefix;
+use crate::record::{RoutingPolicy, RecordData, RecordKey, RecordSet, RecordType, normalize_name};
+use crate::desired::identifier_prefix;
 
 /// The records that currently exist for one name.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub struct Present {
+pub struct CurrentRecords {
     /// The TXT set at the name of the ownership record.
     pub ownership_record: Option<RecordSet>,
     /// The parsed `ownership_record`, or `None` if it is missing or was not written by hafleet.
@@ -25,7 +25,7 @@ pub struct Present {
 
 /// The addresses that may remain in a name's records.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub struct Staying {
+pub struct AllowedAddresses {
     /// The addresses of the published nodes.
     pub serving: BTreeSet<String>,
     /// The addresses of drained nodes, which may remain only with weight 0.
@@ -34,7 +34,7 @@ pub struct Staying {
 
 /// The reason why a name cannot be written.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-pub enum Refusal {
+pub enum PlanError {
     /// The name has records but no ownership record.
     #[error(
         "{name} has records that hafleet does not own ({found}); run `hafleet dns adopt {name}` to \
@@ -43,25 +43,25 @@ pub enum Refusal {
     Unowned { name: String, found: String },
     /// The TXT set at the name of the ownership record cannot be parsed.
     #[error("{name} has a TXT record that is not a valid ownership record ({found}); delete it")]
-    Unreadable { name: String, found: String },
+    InvalidOwnership { name: String, found: String },
     /// The name has sets with a foreign identifier or an unsupported routing policy.
     #[error(
         "{name} has record sets that hafleet does not own ({found}) and will not modify; delete \
          them, or use another name"
     )]
-    Mixed { name: String, found: String },
+    ForeignSets { name: String, found: String },
     /// The name has records that cannot coexist with a CNAME.
     #[error(
         "{name} cannot be a CNAME because it has other records ({found}); delete them, use `type: \
          alias` (Route 53), or use another name"
     )]
-    Beside { name: String, found: String },
+    CnameConflict { name: String, found: String },
     /// The name's changes exceed the provider's batch limits.
     #[error(
         "{name} needs more changes than the provider allows in one batch; publish fewer nodes, or \
          split them across several names"
     )]
-    TooMany { name: String },
+    BatchTooLarge { name: String },
 }
 
 /// The changes to one name, which must be applied atomically.
@@ -73,11 +73,11 @@ pub struct NameChanges {
 }
 
 /// DNSSEC record types (RFC 4034), which can coexist with a CNAME.
-const SIGNATURES: [&str; 4] = ["RRSIG", "NSEC", "NSEC3", "DNSKEY"];
+const DNSSEC_TYPES: [&str; 4] = ["RRSIG", "NSEC", "NSEC3", "DNSKEY"];
 
 /// Selects the records of `name` from a zone's `records`.
-pub fn present(name: &str, records: &[RecordSet]) -> Present {
-    let name = normal(name);
+pub fn current_records(name: &str, records: &[RecordSet]) -> CurrentRecords {
+    let name = normalize_name(name);
     let ownership_name = Ownership::record_name(&name);
     let is_ownership =
         |set: &&RecordSet| set.key.name == ownership_name && set.key.record_type == RecordType::Txt;
@@ -90,14 +90,14 @@ pub fn present(name: &str, records: &[RecordSet]) -> Present {
             types.contains(&set.key.record_type)
         });
     let others = others.into_iter().map(|set| set.key.clone());
-    Present {
+    CurrentRecords {
         ownership: ownership_record
             .as_ref()
-            .and_then(|record| Ownership::read(record).ok()),
+            .and_then(|record| Ownership::from_record(record).ok()),
         ownership_record,
         sets: sets.into_iter().cloned().collect(),
         others: others
-            .filter(|key| !SIGNATURES.contains(&key.record_type.as_str()))
+            .filter(|key| !DNSSEC_TYPES.contains(&key.record_type.as_str()))
             .collect(),
     }
 }
@@ -120,11 +120,11 @@ pub fn delegation<'a>(name: &str, records: &'a [RecordSet]) -> Option<&'a str> {
 }
 
 /// Returns the names whose ownership records satisfy `is_own`.
-pub fn owned(is_own: impl Fn(&Ownership) -> bool, records: &[RecordSet]) -> BTreeSet<String> {
+pub fn owned_names(is_own: impl Fn(&Ownership) -> bool, records: &[RecordSet]) -> BTreeSet<String> {
     let is_txt = |set: &&RecordSet| set.key.record_type == RecordType::Txt;
     let name = |set: &RecordSet| {
         let name = set.key.name.strip_prefix("_hafleet.")?;
-        let is_ours = Ownership::read(set).is_ok_and(|ownership| is_own(&ownership));
+        let is_ours = Ownership::from_record(set).is_ok_and(|ownership| is_own(&ownership));
         let wildcard = name
             .strip_prefix("wildcard.")
             .map(|rest| format!("*.{rest}"));
@@ -134,12 +134,12 @@ pub fn owned(is_own: impl Fn(&Ownership) -> bool, records: &[RecordSet]) -> BTre
 }
 
 /// Returns the ownership with the highest term among all records that satisfy `is_own`.
-pub fn highest(is_own: impl Fn(&Ownership) -> bool, records: &[RecordSet]) -> Option<Ownership> {
+pub fn highest_ownership(is_own: impl Fn(&Ownership) -> bool, records: &[RecordSet]) -> Option<Ownership> {
     let txt_sets = records
         .iter()
         .filter(|set| set.key.record_type == RecordType::Txt);
     txt_sets
-        .filter_map(|set| Ownership::read(set).ok())
+        .filter_map(|set| Ownership::from_record(set).ok())
         .filter(|ownership| is_own(ownership))
         .max_by_key(|ownership| ownership.term)
 }
@@ -149,27 +149,27 @@ pub fn highest(is_own: impl Fn(&Ownership) -> bool, records: &[RecordSet]) -> Op
 ///
 /// # Errors
 /// Fails if the name has records that the fleet does not own, or that conflict with a new CNAME.
-pub fn difference(
+pub fn diff_records(
     name: &str,
-    current: &Present,
+    current: &CurrentRecords,
     desired: &[RecordSet],
     fleet: &FleetName,
-) -> Result<Vec<Change>, Refusal> {
+) -> Result<Vec<Change>, PlanError> {
     if let (Some(record), None) = (&current.ownership_record, &current.ownership) {
-        return Err(Refusal::Unreadable {
+        return Err(PlanError::InvalidOwnership {
             name: record.key.name.clone(),
             found: format!("{:?}", record.data),
         });
     }
     if let (None, Some(set)) = (&current.ownership, current.sets.first()) {
-        return Err(Refusal::Unowned {
-            name: normal(name),
+        return Err(PlanError::Unowned {
+            name: normalize_name(name),
             found: set.key.to_string(),
         });
     }
-    if let Some(set) = current.sets.iter().find(|set| !is_ours(set, fleet)) {
-        return Err(Refusal::Mixed {
-            name: normal(name),
+    if let Some(set) = current.sets.iter().find(|set| !is_managed_by(set, fleet)) {
+        return Err(PlanError::ForeignSets {
+            name: normalize_name(name),
             found: set.key.to_string(),
         });
     }
@@ -179,8 +179,8 @@ pub fn difference(
     if desired.iter().any(is_new_cname)
         && let Some(conflicting) = current.others.first()
     {
-        return Err(Refusal::Beside {
-            name: normal(name),
+        return Err(PlanError::CnameConflict {
+            name: normalize_name(name),
             found: conflicting.to_string(),
         });
     }
@@ -192,7 +192,7 @@ pub fn difference(
     for set in desired {
         match existing_by_key.get(&set.key) {
             Some(existing) if *existing == set => {}
-            Some(existing) if existing.policy.goes_with(&set.policy) => {
+            Some(existing) if existing.policy.is_compatible_with(&set.policy) => {
                 additions.push(Change::Upsert(set.clone()));
             }
             // Sets with incompatible routing policies cannot coexist, even within a batch.
@@ -207,10 +207,10 @@ pub fn difference(
     Ok(changes)
 }
 
-fn is_ours(set: &RecordSet, fleet: &FleetName) -> bool {
+fn is_managed_by(set: &RecordSet, fleet: &FleetName) -> bool {
     let prefix = identifier_prefix(fleet);
     let mut identifier = set.key.identifier.iter();
-    identifier.all(|identifier| identifier.starts_with(&prefix)) && set.policy != Policy::Other
+    identifier.all(|identifier| identifier.starts_with(&prefix)) && set.policy != RoutingPolicy::Other
 }
 
 /// Returns only the changes that remove addresses that are not `allowed`. These can be applied even if the name's other
@@ -218,19 +218,19 @@ fn is_ours(set: &RecordSet, fleet: &FleetName) -> bool {
 ///
 /// Returns no changes for a name without an ownership record. A record type that would lose its last address is left
 /// unchanged (invariant I8).
-pub fn retreat(current: &Present, allowed: &Staying, fleet: &FleetName) -> Vec<Change> {
+pub fn removal_changes(current: &CurrentRecords, allowed: &AllowedAddresses, fleet: &FleetName) -> Vec<Change> {
     let mut changes = Vec::new();
     if current.ownership.is_none() {
         return changes;
     }
     for record_type in [RecordType::A, RecordType::Aaaa] {
         let sets = current.sets.iter();
-        let sets = sets.filter(|set| set.key.record_type == record_type && is_ours(set, fleet));
+        let sets = sets.filter(|set| set.key.record_type == record_type && is_managed_by(set, fleet));
         let candidates: Vec<_> = sets
-            .filter_map(|set| Some((set, kept(set, allowed)?)))
+            .filter_map(|set| Some((set, remaining_addresses(set, allowed)?)))
             .collect();
         let receives_traffic = |(set, values): &(&RecordSet, BTreeSet<String>)| {
-            set.policy != Policy::Weighted(0) && !values.is_empty()
+            set.policy != RoutingPolicy::Weighted(0) && !values.is_empty()
         };
         if !candidates.iter().any(receives_traffic) {
             continue;
@@ -256,11 +256,11 @@ pub fn retreat(current: &Present, allowed: &Staying, fleet: &FleetName) -> Vec<C
 }
 
 /// Returns the addresses of `set` that may remain, or `None` for an alias.
-fn kept(set: &RecordSet, allowed: &Staying) -> Option<BTreeSet<String>> {
+fn remaining_addresses(set: &RecordSet, allowed: &AllowedAddresses) -> Option<BTreeSet<String>> {
     let RecordData::Values { values, .. } = &set.data else {
         return None;
     };
-    let has_zero_weight = set.policy == Policy::Weighted(0);
+    let has_zero_weight = set.policy == RoutingPolicy::Weighted(0);
     let is_allowed = |value: &&String| {
         allowed.serving.contains(*value) || (has_zero_weight && allowed.draining.contains(*value))
     };
@@ -268,7 +268,7 @@ fn kept(set: &RecordSet, allowed: &Staying) -> Option<BTreeSet<String>> {
 }
 
 /// Returns `records` with `changes` applied.
-pub fn after(records: Vec<RecordSet>, changes: &[Change]) -> Vec<RecordSet> {
+pub fn apply_changes(records: Vec<RecordSet>, changes: &[Change]) -> Vec<RecordSet> {
     let mut sets: BTreeMap<_, _> = records
         .into_iter()
         .map(|set| (set.key.clone(), set))
@@ -285,33 +285,33 @@ pub fn after(records: Vec<RecordSet>, changes: &[Change]) -> Vec<RecordSet> {
 
 /// Adds the fence to `changes`: they apply only if the ownership record is unchanged since it was read, and they
 /// replace it with `next`.
-pub fn fenced(
+pub fn with_fence(
     name: &str,
-    current: &Present,
+    current: &CurrentRecords,
     changes: Vec<Change>,
     next: &Ownership,
 ) -> NameChanges {
     let delete_ownership = current.ownership_record.clone().map(Change::Delete);
     let create_ownership = Change::Create(next.record(name));
     NameChanges {
-        name: normal(name),
+        name: normalize_name(name),
         changes: delete_ownership.into_iter().chain([create_ownership]).chain(changes).collect(),
     }
 }
 
 /// Returns the changes that delete a name's record sets and its ownership record.
-pub fn released(name: &str, current: &Present, fleet: &FleetName) -> Result<NameChanges, Refusal> {
-    let changes = difference(name, current, &[], fleet)?;
+pub fn release_changes(name: &str, current: &CurrentRecords, fleet: &FleetName) -> Result<NameChanges, PlanError> {
+    let changes = diff_records(name, current, &[], fleet)?;
     let delete_ownership = current.ownership_record.clone().map(Change::Delete);
     Ok(NameChanges {
-        name: normal(name),
+        name: normalize_name(name),
         changes: delete_ownership.into_iter().chain(changes).collect(),
     })
 }
 
 /// Packs names into as few batches as the limits allow, keeping the changes of each name together. Also returns the
 /// names that are too large for any batch.
-pub fn batches<T: Borrow<NameChanges>>(
+pub fn pack_batches<T: Borrow<NameChanges>>(
     names: Vec<T>,
     max_changes: usize,
     max_characters: usize,
@@ -319,7 +319,7 @@ pub fn batches<T: Borrow<NameChanges>>(
     let (mut batches, mut too_large): (Vec<Vec<T>>, Vec<T>) = Default::default();
     let (mut changes, mut characters) = (usize::MAX, usize::MAX);
     for name in names {
-        let (name_changes, name_characters) = cost(&name.borrow().changes);
+        let (name_changes, name_characters) = batch_cost(&name.borrow().changes);
         if name_changes > max_changes || name_characters > max_characters {
             too_large.push(name);
             continue;
@@ -343,11 +343,11 @@ pub fn batches<T: Borrow<NameChanges>>(
 
 /// Truncates `changes` to fit in one batch with the fence, keeping at least one change. The changes must be independent
 /// of each other.
-pub fn fit(changes: &mut Vec<Change>, max_changes: usize, max_characters: usize) {
-    const FENCE: (usize, usize) = (2, 1024);
+pub fn truncate_to_batch(changes: &mut Vec<Change>, max_changes: usize, max_characters: usize) {
+    const FENCE_COST: (usize, usize) = (2, 1024);
     while changes.len() > 1 {
-        let (records, characters) = cost(changes);
-        if records + FENCE.0 <= max_changes && characters + FENCE.1 <= max_characters {
+        let (records, characters) = batch_cost(changes);
+        if records + FENCE_COST.0 <= max_changes && characters + FENCE_COST.1 <= max_characters {
             break;
         }
         changes.pop();
@@ -356,7 +356,7 @@ pub fn fit(changes: &mut Vec<Change>, max_changes: usize, max_characters: usize)
 
 /// Returns the number of records and of value characters that `changes` count against the batch limits.
 /// [`Change::Upsert`] counts double (Amazon Route 53 Developer Guide, "Quotas").
-fn cost(changes: &[Change]) -> (usize, usize) {
+fn batch_cost(changes: &[Change]) -> (usize, usize) {
     let change_cost = |change: &Change| {
         let characters = match &change.record().data {
             RecordData::Values { values, .. } => values.iter().map(String::len).sum(),

@@ -14,62 +14,62 @@ fn ownership(sequence: u64) -> Ownership {
         leader: NodeId::new("a").unwrap(),
         sequence,
         nonce: sequence,
-        authority: None,
+        ca_fingerprint: None,
     }
 }
 
-fn a(value: &str) -> RecordSet {
+fn a_record(value: &str) -> RecordSet {
     RecordSet::simple("www.test", RecordType::A, 30, [value.to_owned()])
 }
 
-fn of(identifier: &str) -> RecordSet {
-    let set = a("192.0.2.9");
+fn multivalue_set(identifier: &str) -> RecordSet {
+    let set = a_record("192.0.2.9");
     RecordSet {
         key: set.key.with_identifier(identifier),
-        policy: Policy::Multivalue,
+        policy: RoutingPolicy::Multivalue,
         data: set.data,
         health_check: None,
     }
 }
 
-fn zone(sets: &[RecordSet]) -> Present {
-    present("WWW.test.", sets)
+fn current_from(sets: &[RecordSet]) -> CurrentRecords {
+    current_records("WWW.test.", sets)
 }
 
 #[test]
 fn new_name_is_created_with_ownership_record() {
-    let current = zone(&[]);
-    let changes = difference("www.test", &current, &[a("192.0.2.1")], &fleet()).unwrap();
-    let fenced = fenced("www.test", &current, changes, &ownership(1));
+    let current = current_from(&[]);
+    let changes = diff_records("www.test", &current, &[a_record("192.0.2.1")], &fleet()).unwrap();
+    let fenced = with_fence("www.test", &current, changes, &ownership(1));
     assert_eq!(
         fenced.changes,
         [
             Change::Create(ownership(1).record("www.test")),
-            Change::Create(a("192.0.2.1")),
+            Change::Create(a_record("192.0.2.1")),
         ]
     );
 }
 
 #[test]
 fn write_replaces_the_ownership_record_that_was_read() {
-    let current = zone(&[ownership(1).record("www.test"), a("192.0.2.1")]);
-    let changes = difference("www.test", &current, &[a("192.0.2.2")], &fleet()).unwrap();
-    let fenced = fenced("www.test", &current, changes, &ownership(2));
+    let current = current_from(&[ownership(1).record("www.test"), a_record("192.0.2.1")]);
+    let changes = diff_records("www.test", &current, &[a_record("192.0.2.2")], &fleet()).unwrap();
+    let fenced = with_fence("www.test", &current, changes, &ownership(2));
     assert_eq!(
         fenced.changes,
         [
             Change::Delete(ownership(1).record("www.test")),
             Change::Create(ownership(2).record("www.test")),
-            Change::Upsert(a("192.0.2.2")),
+            Change::Upsert(a_record("192.0.2.2")),
         ]
     );
 }
 
 #[test]
 fn matching_records_need_no_change() {
-    let current = zone(&[ownership(1).record("www.test"), a("192.0.2.1")]);
+    let current = current_from(&[ownership(1).record("www.test"), a_record("192.0.2.1")]);
     assert_eq!(
-        difference("www.test", &current, &[a("192.0.2.1")], &fleet()),
+        diff_records("www.test", &current, &[a_record("192.0.2.1")], &fleet()),
         Ok(Vec::new())
     );
 }
@@ -83,28 +83,28 @@ fn foreign_records_are_never_modified() {
         ["\"x\"".to_owned()],
     );
     let unsupported = RecordSet {
-        policy: Policy::Other,
-        ..a("192.0.2.1")
+        policy: RoutingPolicy::Other,
+        ..a_record("192.0.2.1")
     };
     let ownership_record = ownership(1).record("www.test");
     for (sets, expected) in [
-        (vec![a("192.0.2.1")], "adopt www.test"),
+        (vec![a_record("192.0.2.1")], "adopt www.test"),
         (vec![txt], "not a valid ownership record"),
-        (vec![ownership_record.clone(), of("theirs")], "www.test A theirs"),
-        (vec![ownership_record.clone(), of("hafleet-shop2-a")], "hafleet-shop2-a"),
+        (vec![ownership_record.clone(), multivalue_set("theirs")], "www.test A theirs"),
+        (vec![ownership_record.clone(), multivalue_set("hafleet-shop2-a")], "hafleet-shop2-a"),
         (vec![ownership_record, unsupported], "will not modify"),
     ] {
         let error =
-            difference("www.test", &zone(&sets), &[a("192.0.2.2")], &fleet()).unwrap_err();
+            diff_records("www.test", &current_from(&sets), &[a_record("192.0.2.2")], &fleet()).unwrap_err();
         assert!(error.to_string().contains(expected), "{error}");
     }
 }
 
 #[test]
 fn routing_change_deletes_before_creating() {
-    let current = zone(&[ownership(1).record("www.test"), a("192.0.2.1")]);
-    let desired = of("hafleet-shop-a");
-    let changes = difference(
+    let current = current_from(&[ownership(1).record("www.test"), a_record("192.0.2.1")]);
+    let desired = multivalue_set("hafleet-shop-a");
+    let changes = diff_records(
         "www.test",
         &current,
         std::slice::from_ref(&desired),
@@ -113,17 +113,17 @@ fn routing_change_deletes_before_creating() {
     .unwrap();
     assert_eq!(
         changes,
-        [Change::Delete(a("192.0.2.1")), Change::Create(desired)]
+        [Change::Delete(a_record("192.0.2.1")), Change::Create(desired)]
     );
 }
 
 #[test]
 fn release_deletes_all_records() {
-    let sets = [ownership(1).record("www.test"), a("192.0.2.1")];
-    let released = released("www.test", &zone(&sets), &fleet()).unwrap();
+    let sets = [ownership(1).record("www.test"), a_record("192.0.2.1")];
+    let released = release_changes("www.test", &current_from(&sets), &fleet()).unwrap();
     assert_eq!(released.changes, sets.map(Change::Delete));
     assert_eq!(
-        owned(
+        owned_names(
             |owner| owner.fleet == fleet(),
             &[ownership(1).record("*.test"), ownership(1).record("b.test")]
         )
@@ -133,7 +133,7 @@ fn release_deletes_all_records() {
     );
 }
 
-fn of_size(index: usize, records: usize) -> NameChanges {
+fn changes_of_size(index: usize, records: usize) -> NameChanges {
     let values = (0..records).map(|value| format!("192.0.2.{value}"));
     NameChanges {
         name: format!("n{index}.test"),
@@ -150,13 +150,13 @@ proptest! {
     /// Every name is either in one batch or reported as too large, and no batch exceeds the limits.
     #[test]
     fn batches_respect_the_limits(sizes in prop::collection::vec(1usize..40, 0..40)) {
-        let names: Vec<_> = sizes.iter().enumerate().map(|(index, size)| of_size(index, *size)).collect();
+        let names: Vec<_> = sizes.iter().enumerate().map(|(index, size)| changes_of_size(index, *size)).collect();
         let count = names.len();
-        let (batches, too_large) = batches(names, 50, 700);
+        let (batches, too_large) = pack_batches(names, 50, 700);
         prop_assert_eq!(batches.iter().map(Vec::len).sum::<usize>() + too_large.len(), count);
         for batch in batches {
             let all: Vec<_> = batch.into_iter().flat_map(|name| name.changes).collect();
-            let (changes, characters) = cost(&all);
+            let (changes, characters) = batch_cost(&all);
             prop_assert!(changes <= 50 && characters <= 700);
         }
     }

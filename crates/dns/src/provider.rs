@@ -7,9 +7,9 @@ use async_trait::async_trait;
 use hafleet_model::FleetName;
 use hafleet_model::spec::DnsProvider;
 
-use crate::checks::{Kept, WantedCheck};
+use crate::checks::{CheckSyncResult, DesiredCheck};
 use crate::record::RecordSet;
-use crate::room::Room;
+use crate::capacity::NameCapacity;
 
 /// One change in an atomic batch.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
@@ -45,10 +45,10 @@ pub enum ChangeStatus {
 
 /// A subset of a zone's record sets.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Excerpt {
+pub struct ZoneExcerpt {
     pub sets: Vec<RecordSet>,
     /// Whether `sets` contains the entire zone.
-    pub is_whole: bool,
+    pub is_complete: bool,
 }
 
 /// A failed request to a DNS provider.
@@ -57,34 +57,34 @@ pub struct Excerpt {
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum ProviderError {
     /// The batch conflicts with the current records or contains an invalid record. Nothing was changed.
-    #[error("{what} rejected the changes: {why}")]
-    Rejected { what: String, why: String },
+    #[error("{what} rejected the changes: {reason}")]
+    Rejected { what: String, reason: String },
     /// The rate limit was exceeded, or the previous change is still in progress. Nothing was changed.
-    #[error("{what} is throttled: {why}")]
-    Throttled { what: String, why: String },
+    #[error("{what} is throttled: {reason}")]
+    Throttled { what: String, reason: String },
     /// No valid response arrived. Only a read can show whether the change was applied.
-    #[error("{what} is unreachable: {why}")]
-    Unknown { what: String, why: String },
+    #[error("{what} is unreachable: {reason}")]
+    Unreachable { what: String, reason: String },
     /// The provider reported an internal error, which any other leader would get too. Only a read can show whether the
     /// change was applied.
-    #[error("{what} failed: {why}")]
-    Broken { what: String, why: String },
+    #[error("{what} failed: {reason}")]
+    ServerError { what: String, reason: String },
     /// The credentials are missing or invalid, or they lack a permission.
-    #[error("{what} denied access: {why}")]
-    Refused { what: String, why: String },
+    #[error("{what} denied access: {reason}")]
+    Denied { what: String, reason: String },
     /// The zone does not exist, or its name is ambiguous.
-    #[error("zone {what}: {why}")]
-    Zone {
+    #[error("zone {what}: {reason}")]
+    InvalidZone {
         what: String,
         /// The problem, and how to correct it.
-        why: String,
+        reason: String,
     },
 }
 
 impl ProviderError {
     /// Returns whether the change may have been applied despite this error.
-    pub fn leaves_open(&self) -> bool {
-        matches!(self, Self::Unknown { .. } | Self::Broken { .. })
+    pub fn is_indeterminate(&self) -> bool {
+        matches!(self, Self::Unreachable { .. } | Self::ServerError { .. })
     }
 }
 
@@ -114,12 +114,12 @@ pub trait Provider: Send + Sync + 'static {
     /// descendants. The result may contain other sets too.
     ///
     /// # Errors
-    /// See [`records`](Self::records).
-    async fn records_at(&self, _names: &BTreeSet<String>) -> Result<Excerpt, ProviderError> {
+    /// See [`wire_records`](Self::records).
+    async fn records_at(&self, _names: &BTreeSet<String>) -> Result<ZoneExcerpt, ProviderError> {
         let sets = self.records().await?;
-        Ok(Excerpt {
+        Ok(ZoneExcerpt {
             sets,
-            is_whole: true,
+            is_complete: true,
         })
     }
 
@@ -141,7 +141,7 @@ pub trait Provider: Send + Sync + 'static {
     ///
     /// # Errors
     /// Fails if a name server cannot be queried.
-    async fn is_everywhere(
+    async fn is_propagated(
         &self,
         change: &ChangeId,
         _txt_values: &BTreeMap<String, BTreeSet<String>>,
@@ -156,10 +156,10 @@ pub trait Provider: Send + Sync + 'static {
     fn max_characters(&self) -> usize;
 
     /// Returns the limits for one name and type. The default is Route 53's (Amazon Route 53 Developer Guide, "Quotas").
-    fn room(&self) -> Room {
-        Room {
-            sets: 100,
-            values: 400,
+    fn capacity(&self) -> NameCapacity {
+        NameCapacity {
+            max_sets: 100,
+            max_values: 400,
         }
     }
 
@@ -168,19 +168,19 @@ pub trait Provider: Send + Sync + 'static {
     ///
     /// # Errors
     /// Fails if the existing checks cannot be listed.
-    async fn keep_checks(
+    async fn sync_checks(
         &self,
         _fleet: &FleetName,
-        _desired: &[WantedCheck],
-    ) -> Result<Kept, ProviderError> {
-        Ok(Kept::default())
+        _desired: &[DesiredCheck],
+    ) -> Result<CheckSyncResult, ProviderError> {
+        Ok(CheckSyncResult::default())
     }
 
     /// Deletes the fleet's health checks for this zone, except those whose IDs are in `keep`.
     ///
     /// # Errors
     /// Fails if a check cannot be deleted.
-    async fn drop_checks(
+    async fn prune_checks(
         &self,
         _fleet: &FleetName,
         _keep: &BTreeSet<String>,
@@ -191,7 +191,7 @@ pub trait Provider: Send + Sync + 'static {
 
 /// Resolves a zone in the spec to its [`Provider`].
 #[async_trait]
-pub trait Zones: Send + Sync + 'static {
+pub trait ZoneLookup: Send + Sync + 'static {
     /// Returns the provider for `zone`, which is a zone name or ID from the spec.
     ///
     /// # Errors

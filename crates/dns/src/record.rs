@@ -10,7 +10,7 @@ pub struct RecordSet {
     pub key: RecordKey,
     pub data: RecordData,
     /// The routing policy that selects among the sets with the same name and type.
-    pub policy: Policy,
+    pub policy: RoutingPolicy,
     /// The ID of the associated health check.
     pub health_check: Option<String>,
 }
@@ -55,7 +55,7 @@ pub enum RecordData {
 
 /// The routing policy of a record set.
 #[derive(Debug, Clone, Default, PartialEq, Eq, PartialOrd, Ord)]
-pub enum Policy {
+pub enum RoutingPolicy {
     /// The only set with its name and type.
     #[default]
     Simple,
@@ -71,11 +71,11 @@ pub enum Policy {
     Other,
 }
 
-impl Policy {
+impl RoutingPolicy {
     /// Returns whether sets with both policies can share a name and type, which allows only one kind of routing (Amazon
     /// Route 53 Developer Guide, "Choosing a routing policy").
-    pub fn goes_with(&self, other: &Self) -> bool {
-        use Policy::{Multivalue, Primary, Secondary, Simple, Weighted};
+    pub fn is_compatible_with(&self, other: &Self) -> bool {
+        use RoutingPolicy::{Multivalue, Primary, Secondary, Simple, Weighted};
         matches!(
             (self, other),
             (Simple, Simple)
@@ -90,7 +90,7 @@ impl RecordKey {
     /// Creates a key without a set identifier.
     pub fn new(name: &str, record_type: RecordType) -> Self {
         Self {
-            name: normal(name),
+            name: normalize_name(name),
             record_type,
             identifier: None,
         }
@@ -118,7 +118,7 @@ impl RecordSet {
                 ttl,
                 values: values.into_iter().collect(),
             },
-            policy: Policy::Simple,
+            policy: RoutingPolicy::Simple,
             health_check: None,
         }
     }
@@ -137,7 +137,7 @@ impl RecordType {
     }
 
     /// Parses a type mnemonic.
-    pub fn named(name: &str) -> Self {
+    pub fn from_mnemonic(name: &str) -> Self {
         match name {
             "A" => Self::A,
             "AAAA" => Self::Aaaa,
@@ -160,7 +160,7 @@ impl fmt::Display for RecordKey {
 
 /// Normalises a name for comparison: converts it to lower case, strips the trailing dot, and replaces Route 53's `\052`
 /// with `*`.
-pub fn normal(name: &str) -> String {
+pub fn normalize_name(name: &str) -> String {
     name.trim_end_matches('.')
         .replace("\\052", "*")
         .to_ascii_lowercase()

@@ -8,7 +8,7 @@ use hafleet_model::spec::NodeAddress;
 
 /// The leader's view of one node.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct NodeEvidence {
+pub struct NodeObservation {
     /// The addresses that the node's agent reports.
     pub addresses: BTreeMap<NodeAddress, IpAddr>,
     /// The weight for weighted routing, from 0 to 255.
@@ -22,62 +22,62 @@ pub struct NodeEvidence {
     /// Whether an operator has drained the node.
     pub is_drained: bool,
     /// The result of the leader's probe, which is only made if the agent provides no current HAProxy status.
-    pub probe: Option<Probe>,
+    pub probe: Option<ProbeResult>,
 }
 
 /// The result of the leader's direct probe of a node's HAProxy.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Probe {
+pub enum ProbeResult {
     /// HAProxy responded.
-    Answers,
+    Succeeded,
     /// HAProxy did not respond, or it has no port to probe and a quorum finds the node unreachable.
-    Fails,
+    Failed,
     /// HAProxy has no port to probe, and the node may still be reachable from other nodes.
-    Unclear,
+    Inconclusive,
 }
 
 /// A node's eligibility for publication.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum Standing {
+pub enum PublicationState {
     InService,
     /// The node is drained. It has weight 0 with weighted routing, and is otherwise not published.
     Draining,
     /// The node is not published, for the given reason.
-    Out(&'static str),
+    OutOfService(&'static str),
     /// The evidence is inconclusive, for the given reason. The node remains published or unpublished, as it was.
-    Doubtful(&'static str),
+    Uncertain(&'static str),
 }
 
-impl NodeEvidence {
+impl NodeObservation {
     /// Classifies the node. An unreachable agent alone does not take a node out of service: either the agent must
     /// report a failure, or the leader's probe must fail too.
-    pub fn standing(&self) -> Standing {
+    pub fn service_state(&self) -> PublicationState {
         if self.is_drained {
-            return Standing::Draining;
+            return PublicationState::Draining;
         }
         match (self.is_live, self.probe) {
-            (false, Some(Probe::Fails)) => {
-                Standing::Out("agent and HAProxy are unreachable")
+            (false, Some(ProbeResult::Failed)) => {
+                PublicationState::OutOfService("agent and HAProxy are unreachable")
             }
-            (false, Some(Probe::Answers)) => {
-                Standing::Doubtful("agent is unreachable, but HAProxy responds")
+            (false, Some(ProbeResult::Succeeded)) => {
+                PublicationState::Uncertain("agent is unreachable, but HAProxy responds")
             }
-            (false, _) => Standing::Doubtful("agent is unreachable from some nodes only"),
-            (true, _) if !self.has_spec => Standing::Out("no spec applied yet"),
-            (true, None | Some(Probe::Fails)) if !self.is_serving => {
-                Standing::Out("HAProxy is not responding")
+            (false, _) => PublicationState::Uncertain("agent is unreachable from some nodes only"),
+            (true, _) if !self.has_spec => PublicationState::OutOfService("no spec applied yet"),
+            (true, None | Some(ProbeResult::Failed)) if !self.is_serving => {
+                PublicationState::OutOfService("HAProxy is not responding")
             }
             (true, _) if !self.is_serving => {
-                Standing::Doubtful("agent has just started and has not checked HAProxy yet")
+                PublicationState::Uncertain("agent has just started and has not checked HAProxy yet")
             }
-            (true, _) => Standing::InService,
+            (true, _) => PublicationState::InService,
         }
     }
 }
 
 /// The nodes selected for publication at one name.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub struct Service {
+pub struct NodeSelection {
     pub published: BTreeSet<NodeId>,
     /// The drained nodes, which weighted routing publishes with weight 0.
     pub draining: BTreeSet<NodeId>,
@@ -90,25 +90,25 @@ pub struct Service {
 /// The selection fails open (invariant I8): if a removal would leave no nodes, or fewer than `min_published`, all
 /// previous nodes that are still members stay published. Sending clients to a node that may be down is better than
 /// sending them nowhere.
-pub fn service(
-    nodes: &BTreeMap<NodeId, NodeEvidence>,
+pub fn select_nodes(
+    nodes: &BTreeMap<NodeId, NodeObservation>,
     previous: &BTreeSet<NodeId>,
     min_published: u32,
-) -> Service {
+) -> NodeSelection {
     let states: BTreeMap<_, _> = nodes
         .iter()
-        .map(|(id, node)| (id, node.standing()))
+        .map(|(id, node)| (id, node.service_state()))
         .collect();
-    let nodes_where = |predicate: fn(&Standing) -> bool| {
+    let nodes_where = |predicate: fn(&PublicationState) -> bool| {
         let matching = states
             .iter()
             .filter(move |(_, state)| predicate(state));
         matching.map(|(id, _)| (*id).clone()).collect::<BTreeSet<_>>()
     };
-    let mut published = nodes_where(|state| *state == Standing::InService);
-    let uncertain = nodes_where(|state| matches!(state, Standing::Doubtful(_)));
+    let mut published = nodes_where(|state| *state == PublicationState::InService);
+    let uncertain = nodes_where(|state| matches!(state, PublicationState::Uncertain(_)));
     published.extend(uncertain.intersection(previous).cloned());
-    let draining = nodes_where(|state| *state == Standing::Draining);
+    let draining = nodes_where(|state| *state == PublicationState::Draining);
     let minimum = min_published.max(1) as usize;
     let previous_members: BTreeSet<_> = previous
         .iter()
@@ -117,7 +117,7 @@ pub fn service(
         .collect();
     let is_too_few = published.len() < minimum && !previous_members.is_subset(&published);
     if !is_too_few {
-        return Service {
+        return NodeSelection {
             published,
             draining,
             held_back: None,
@@ -134,7 +134,7 @@ pub fn service(
     );
     let draining = draining.difference(&previous_members).cloned().collect();
     published.extend(previous_members);
-    Service {
+    NodeSelection {
         published,
         draining,
         held_back: Some(held_back),

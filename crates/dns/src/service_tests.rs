@@ -2,8 +2,8 @@ use proptest::prelude::*;
 
 use super::*;
 
-fn good() -> NodeEvidence {
-    NodeEvidence {
+fn healthy() -> NodeObservation {
+    NodeObservation {
         addresses: BTreeMap::new(),
         weight: 100,
         is_live: true,
@@ -14,12 +14,12 @@ fn good() -> NodeEvidence {
     }
 }
 
-fn dead() -> NodeEvidence {
-    NodeEvidence {
+fn dead() -> NodeObservation {
+    NodeObservation {
         is_live: false,
         is_serving: false,
-        probe: Some(Probe::Fails),
-        ..good()
+        probe: Some(ProbeResult::Failed),
+        ..healthy()
     }
 }
 
@@ -29,7 +29,7 @@ fn ids(text: &str) -> BTreeSet<NodeId> {
         .collect()
 }
 
-fn fleet(nodes: &[(&str, NodeEvidence)]) -> BTreeMap<NodeId, NodeEvidence> {
+fn fleet(nodes: &[(&str, NodeObservation)]) -> BTreeMap<NodeId, NodeObservation> {
     let nodes = nodes.iter().cloned();
     nodes
         .map(|(id, node)| (NodeId::new(id).unwrap(), node))
@@ -38,20 +38,20 @@ fn fleet(nodes: &[(&str, NodeEvidence)]) -> BTreeMap<NodeId, NodeEvidence> {
 
 #[test]
 fn unreachable_agent_alone_does_not_remove_a_node() {
-    let agent_down = NodeEvidence {
+    let agent_down = NodeObservation {
         is_live: false,
-        probe: Some(Probe::Answers),
-        ..good()
+        probe: Some(ProbeResult::Succeeded),
+        ..healthy()
     };
-    let with_probe = |probe| NodeEvidence {
+    let with_probe = |probe| NodeObservation {
         probe,
         ..agent_down.clone()
     };
-    for node in [agent_down.clone(), with_probe(None), with_probe(Some(Probe::Unclear))] {
-        let nodes = fleet(&[("a", good()), ("b", node)]);
-        assert_eq!(service(&nodes, &ids("a b"), 1).published, ids("a b"));
+    for node in [agent_down.clone(), with_probe(None), with_probe(Some(ProbeResult::Inconclusive))] {
+        let nodes = fleet(&[("a", healthy()), ("b", node)]);
+        assert_eq!(select_nodes(&nodes, &ids("a b"), 1).published, ids("a b"));
         assert_eq!(
-            service(&nodes, &ids("a"), 1).published,
+            select_nodes(&nodes, &ids("a"), 1).published,
             ids("a"),
             "an unpublished node must not be added either"
         );
@@ -60,52 +60,52 @@ fn unreachable_agent_alone_does_not_remove_a_node() {
 
 #[test]
 fn unreachable_agent_and_failed_probe_remove_a_node() {
-    let nodes = fleet(&[("a", good()), ("b", dead())]);
-    let selection = service(&nodes, &ids("a b"), 1);
+    let nodes = fleet(&[("a", healthy()), ("b", dead())]);
+    let selection = select_nodes(&nodes, &ids("a b"), 1);
     assert_eq!((selection.published, selection.held_back), (ids("a"), None));
 }
 
 #[test]
 fn node_with_live_agent_and_dead_haproxy_is_removed() {
-    let down = NodeEvidence {
+    let down = NodeObservation {
         is_serving: false,
-        ..good()
+        ..healthy()
     };
-    let nodes = fleet(&[("a", good()), ("b", down.clone())]);
-    assert_eq!(service(&nodes, &ids("a b"), 1).published, ids("a"));
-    for probe in [Probe::Answers, Probe::Unclear] {
-        let unchecked = NodeEvidence {
+    let nodes = fleet(&[("a", healthy()), ("b", down.clone())]);
+    assert_eq!(select_nodes(&nodes, &ids("a b"), 1).published, ids("a"));
+    for probe in [ProbeResult::Succeeded, ProbeResult::Inconclusive] {
+        let unchecked = NodeObservation {
             probe: Some(probe),
             ..down.clone()
         };
-        let nodes = fleet(&[("a", good()), ("b", unchecked)]);
-        assert_eq!(service(&nodes, &ids("a b"), 1).published, ids("a b"));
+        let nodes = fleet(&[("a", healthy()), ("b", unchecked)]);
+        assert_eq!(select_nodes(&nodes, &ids("a b"), 1).published, ids("a b"));
     }
 }
 
 #[test]
 fn last_nodes_stay_published_when_all_are_down() {
     let nodes = fleet(&[("a", dead()), ("b", dead()), ("c", dead())]);
-    let selection = service(&nodes, &ids("a b"), 1);
+    let selection = select_nodes(&nodes, &ids("a b"), 1);
     assert_eq!(selection.published, ids("a b"));
     assert!(selection.held_back.unwrap().contains("min_published is 1"));
 }
 
 #[test]
 fn removals_respect_min_published() {
-    let nodes = fleet(&[("a", good()), ("b", dead()), ("c", dead())]);
-    assert_eq!(service(&nodes, &ids("a b c"), 2).published, ids("a b c"));
-    assert_eq!(service(&nodes, &ids("a"), 2).published, ids("a"));
+    let nodes = fleet(&[("a", healthy()), ("b", dead()), ("c", dead())]);
+    assert_eq!(select_nodes(&nodes, &ids("a b c"), 2).published, ids("a b c"));
+    assert_eq!(select_nodes(&nodes, &ids("a"), 2).published, ids("a"));
 }
 
 #[test]
 fn drained_node_is_removed_unless_it_is_the_last() {
-    let drained = NodeEvidence {
+    let drained = NodeObservation {
         is_drained: true,
-        ..good()
+        ..healthy()
     };
-    let nodes = fleet(&[("a", good()), ("b", drained.clone())]);
-    let select = |nodes: &BTreeMap<_, _>, previous| service(nodes, &ids(previous), 1);
+    let nodes = fleet(&[("a", healthy()), ("b", drained.clone())]);
+    let select = |nodes: &BTreeMap<_, _>, previous| select_nodes(nodes, &ids(previous), 1);
     let selection = select(&nodes, "a b");
     assert_eq!((selection.published, selection.draining), (ids("a"), ids("b")));
     let nodes = fleet(&[("b", drained)]);
@@ -115,20 +115,20 @@ fn drained_node_is_removed_unless_it_is_the_last() {
 
 #[test]
 fn a_node_without_a_spec_is_not_published() {
-    let fresh = NodeEvidence {
+    let fresh = NodeObservation {
         has_spec: false,
-        ..good()
+        ..healthy()
     };
-    let nodes = fleet(&[("a", good()), ("b", fresh)]);
-    assert_eq!(service(&nodes, &ids("a"), 1).published, ids("a"));
+    let nodes = fleet(&[("a", healthy()), ("b", fresh)]);
+    assert_eq!(select_nodes(&nodes, &ids("a"), 1).published, ids("a"));
 }
 
-fn any_node() -> impl Strategy<Value = NodeEvidence> {
+fn any_node() -> impl Strategy<Value = NodeObservation> {
     let probe = prop_oneof![
         Just(None),
-        Just(Some(Probe::Answers)),
-        Just(Some(Probe::Fails)),
-        Just(Some(Probe::Unclear))
+        Just(Some(ProbeResult::Succeeded)),
+        Just(Some(ProbeResult::Failed)),
+        Just(Some(ProbeResult::Inconclusive))
     ];
     (
         any::<bool>(),
@@ -138,13 +138,13 @@ fn any_node() -> impl Strategy<Value = NodeEvidence> {
         probe,
     )
         .prop_map(
-            |(is_live, is_serving, has_spec, is_drained, probe)| NodeEvidence {
+            |(is_live, is_serving, has_spec, is_drained, probe)| NodeObservation {
                 is_live,
                 is_serving,
                 has_spec,
                 is_drained,
                 probe,
-                ..good()
+                ..healthy()
             },
         )
 }
@@ -156,7 +156,7 @@ proptest! {
         let name = |index: usize| NodeId::new(format!("n{index}")).unwrap();
         let before: BTreeSet<_> = (0..nodes.len()).filter(|index| published >> index & 1 == 1).map(name).collect();
         let nodes = nodes.into_iter().enumerate().map(|(index, node)| (name(index), node)).collect();
-        let service = service(&nodes, &before, min_published);
+        let service = select_nodes(&nodes, &before, min_published);
         prop_assert!(before.is_empty() || !service.published.is_empty());
         let minimum = (min_published.max(1) as usize).min(before.len());
         prop_assert!(service.published.len() >= minimum);

@@ -6,7 +6,7 @@ use std::sync::Arc;
 use async_trait::async_trait;
 use hafleet_model::spec::DnsProvider;
 
-use crate::provider::{Provider, ProviderError, Zones};
+use crate::provider::{Provider, ProviderError, ZoneLookup};
 use crate::rfc2136::{NameServer, UpdateKey};
 use crate::route53::Route53;
 
@@ -25,7 +25,7 @@ impl Providers {
 }
 
 #[async_trait]
-impl Zones for Providers {
+impl ZoneLookup for Providers {
     async fn open(
         &self,
         provider: &DnsProvider,
@@ -39,9 +39,9 @@ impl Zones for Providers {
             self.keys
                 .get(name)
                 .cloned()
-                .ok_or_else(|| ProviderError::Refused {
+                .ok_or_else(|| ProviderError::Denied {
                     what: zone.to_owned(),
-                    why: format!("agent.toml has no [dns_keys.{name}] section"),
+                    reason: format!("agent.toml has no [dns_keys.{name}] section"),
                 })
         });
         let name_server = NameServer::new(server.server, zone, key.transpose()?)?;

@@ -6,45 +6,45 @@ use std::time::Duration;
 
 use async_trait::async_trait;
 use futures_util::future::try_join_all;
-use hafleet_aws::connect::own_region;
-use hafleet_aws::{AskEc2, Ec2Settings, Instance, InstanceQuery, SourceError};
+use hafleet_aws::connect::default_region;
+use hafleet_aws::{Ec2Api, Ec2Settings, Instance, InstanceQuery, SourceError};
 use tokio::sync::Mutex;
 
-use crate::pages::Instances;
+use crate::pagination::Instances;
 use crate::region_client::{RegionClient, RoleAndRegion};
-use crate::together::Together;
-use crate::{lifecycle, pages, spot};
+use crate::batcher::InstanceBatcher;
+use crate::{lifecycle, pagination, spot};
 
 /// A client of EC2 and Auto Scaling. Callers share its connections, credentials, rate limits and responses.
 #[derive(Debug)]
-pub(crate) struct Ec2 {
+pub(crate) struct Ec2Client {
     settings: Ec2Settings,
-    known: Mutex<Discovered>,
+    cache: Mutex<ClientCache>,
     /// One batcher for each combination of regions and roles.
-    together: Mutex<BTreeMap<RegionsAndRoles, Arc<Together>>>,
+    batchers: Mutex<BTreeMap<RegionsAndRoles, Arc<InstanceBatcher>>>,
 }
 
 type RegionsAndRoles = (BTreeSet<String>, BTreeSet<String>);
 
 /// The lazily initialized default region and per-region clients.
 #[derive(Debug, Default)]
-struct Discovered {
-    own_region: Option<String>,
+struct ClientCache {
+    default_region: Option<String>,
     clients: BTreeMap<RoleAndRegion, Arc<RegionClient>>,
 }
 
 /// Creates a client without making any requests. Credentials and the default region are resolved on the first call, and
 /// again on each call until they are found.
-pub fn connect(settings: Ec2Settings) -> Arc<dyn AskEc2> {
-    Arc::new(Ec2 {
+pub fn connect(settings: Ec2Settings) -> Arc<dyn Ec2Api> {
+    Arc::new(Ec2Client {
         settings,
-        known: Mutex::default(),
-        together: Mutex::default(),
+        cache: Mutex::default(),
+        batchers: Mutex::default(),
     })
 }
 
 #[async_trait]
-impl AskEc2 for Ec2 {
+impl Ec2Api for Ec2Client {
     async fn instances(&self, query: &InstanceQuery) -> Result<Vec<Instance>, SourceError> {
         let calls = query.calls()?;
         let clients = self.clients(query).await?;
@@ -52,12 +52,12 @@ impl AskEc2 for Ec2 {
         let requests = clients.iter().map(|client| async move {
             let mut instances = Instances::default();
             for filters in calls {
-                pages::instances(client, filters, &mut instances).await?;
+                pagination::instances(client, filters, &mut instances).await?;
             }
             let Instances { all: mut by_id, spot } = instances;
             if self.settings.lifecycle {
-                lifecycle::fill_in(client, &mut by_id).await?;
-                spot::fill_in(client, &spot, &mut by_id).await?;
+                lifecycle::set_lifecycles(client, &mut by_id).await?;
+                spot::mark_interrupted(client, &spot, &mut by_id).await?;
             }
             Ok(by_id)
         });
@@ -68,7 +68,7 @@ impl AskEc2 for Ec2 {
         Ok(by_id.into_values().collect())
     }
 
-    async fn instances_lately(
+    async fn cached_instances(
         &self,
         query: &InstanceQuery,
         max_age: Duration,
@@ -77,12 +77,12 @@ impl AskEc2 for Ec2 {
             return self.instances(query).await;
         };
         let key = (query.regions.clone(), query.roles.clone());
-        let mut batchers = self.together.lock().await;
+        let mut batchers = self.batchers.lock().await;
         let batcher = Arc::clone(batchers.entry(key).or_default());
         drop(batchers);
         let fetch = |ids: BTreeSet<String>| async move {
             let mut instances = Vec::new();
-            for query in query.of_ids(&ids) {
+            for query in query.with_ids(&ids) {
                 instances.extend(self.instances(&query).await?);
             }
             Ok(instances)
@@ -97,16 +97,16 @@ impl AskEc2 for Ec2 {
     ) -> Result<BTreeMap<String, String>, SourceError> {
         let client = self.in_region(region).await?;
         let mut states = BTreeMap::new();
-        for filters in InstanceQuery::of_any_state(ids) {
-            states.extend(pages::states(&client, &filters).await?);
+        for filters in InstanceQuery::any_state_filters(ids) {
+            states.extend(pagination::states(&client, &filters).await?);
         }
         states.retain(|id, _| ids.contains(id));
         Ok(states)
     }
 
     async fn regions(&self, fallback_region: &str) -> Result<Option<BTreeSet<String>>, SourceError> {
-        let mut cache = self.known.lock().await;
-        let default_region = cache.own_region(&self.settings).await;
+        let mut cache = self.cache.lock().await;
+        let default_region = cache.default_region(&self.settings).await;
         let target = RoleAndRegion {
             role: None,
             region: default_region.unwrap_or_else(|_| fallback_region.to_owned()),
@@ -117,16 +117,16 @@ impl AskEc2 for Ec2 {
     }
 }
 
-impl Ec2 {
+impl Ec2Client {
     /// Returns the client for the agent's own account in `region`, or in the default region.
     pub(crate) async fn in_region(
         &self,
         region: Option<&str>,
     ) -> Result<Arc<RegionClient>, SourceError> {
-        let mut cache = self.known.lock().await;
+        let mut cache = self.cache.lock().await;
         let region = match region {
             Some(region) => region.to_owned(),
-            None => cache.own_region(&self.settings).await?,
+            None => cache.default_region(&self.settings).await?,
         };
         let target = RoleAndRegion { role: None, region };
         Ok(cache.client(target, &self.settings).await)
@@ -134,9 +134,9 @@ impl Ec2 {
 
     async fn clients(&self, query: &InstanceQuery) -> Result<Vec<Arc<RegionClient>>, SourceError> {
         let settings = &self.settings;
-        let mut cache = self.known.lock().await;
+        let mut cache = self.cache.lock().await;
         let regions = match query.regions.is_empty() {
-            true => vec![cache.own_region(settings).await?],
+            true => vec![cache.default_region(settings).await?],
             false => query.regions.iter().cloned().collect(),
         };
         let roles = match query.roles.is_empty() {
@@ -157,7 +157,7 @@ impl Ec2 {
     }
 }
 
-impl Discovered {
+impl ClientCache {
     async fn client(&mut self, target: RoleAndRegion, settings: &Ec2Settings) -> Arc<RegionClient> {
         if let Some(client) = self.clients.get(&target) {
             return Arc::clone(client);
@@ -165,7 +165,7 @@ impl Discovered {
         // Credential providers call STS in the agent's own region, if that is known.
         let home = match &settings.key {
             Some(_) => None,
-            None => self.own_region(settings).await.ok(),
+            None => self.default_region(settings).await.ok(),
         };
         let home = home.unwrap_or_else(|| target.region.clone());
         let client = Arc::new(RegionClient::new(target.clone(), home, settings.clone()));
@@ -173,14 +173,14 @@ impl Discovered {
         client
     }
 
-    async fn own_region(&mut self, settings: &Ec2Settings) -> Result<String, SourceError> {
+    async fn default_region(&mut self, settings: &Ec2Settings) -> Result<String, SourceError> {
         if let Some(region) = &settings.region {
             return Ok(region.clone());
         }
-        if self.own_region.is_none() {
-            self.own_region = own_region().await;
+        if self.default_region.is_none() {
+            self.default_region = default_region().await;
         }
-        self.own_region.clone().ok_or_else(|| {
+        self.default_region.clone().ok_or_else(|| {
             SourceError::unconfigured(
                 "EC2",
                 "no region is specified, and none was found in AWS_REGION, the profile or the instance metadata",

@@ -7,28 +7,28 @@ use async_trait::async_trait;
 use aws_config::retry::RetryConfig;
 use aws_sdk_ec2::error::{ProvideErrorMetadata, SdkError};
 use aws_sdk_ec2::types::{Address, Filter, NetworkInterface, NetworkInterfaceAttachment};
-use hafleet_aws::{Association, ElasticIp, MoveElasticIps, PrivateAddress, SourceError};
+use hafleet_aws::{Association, ElasticIp, ElasticIpApi, PrivateAddress, SourceError};
 
-use crate::client::Ec2;
-use crate::pages::Pages;
+use crate::client::Ec2Client;
+use crate::pagination::Paginator;
 use crate::region_client::RegionClient;
 
 /// The maximum number of values in one filter (Amazon EC2 API Reference, `Filter`).
-const MAX_VALUES: usize = 200;
+const MAX_FILTER_VALUES: usize = 200;
 
 const ASSOCIATE: &str = "AssociateAddress";
 const DISASSOCIATE: &str = "DisassociateAddress";
 
 /// The error code of a successful dry run (Amazon EC2 API Reference, "Error codes").
-const WOULD_WORK: &str = "DryRunOperation";
+const DRY_RUN_SUCCEEDED: &str = "DryRunOperation";
 /// The error code for an address that already has an association.
-const TAKEN: &str = "Resource.AlreadyAssociated";
+const ALREADY_ASSOCIATED: &str = "Resource.AlreadyAssociated";
 /// EC2 may return this code for an association that no longer exists, although the API Reference describes
 /// `DisassociateAddress` as idempotent.
-const IS_OVER: &str = "InvalidAssociationID.NotFound";
+const ASSOCIATION_NOT_FOUND: &str = "InvalidAssociationID.NotFound";
 
 #[async_trait]
-impl MoveElasticIps for Ec2 {
+impl ElasticIpApi for Ec2Client {
     async fn elastic_ips(
         &self,
         region: Option<&str>,
@@ -41,9 +41,9 @@ impl MoveElasticIps for Ec2 {
             let sdk = client.acquire().await;
             let request = sdk.ec2.describe_addresses().filters(filter);
             let response = Box::pin(request.send()).await;
-            let response = response.map_err(|error| failed(&client, "DescribeAddresses", &error))?;
+            let response = response.map_err(|error| convert_error(&client, "DescribeAddresses", &error))?;
             let addresses = response.addresses().iter();
-            elastic_ips.extend(addresses.filter_map(|address| elastic_ip(address, &client.name.region)));
+            elastic_ips.extend(addresses.filter_map(|address| elastic_ip(address, &client.target.region)));
         }
         Ok(elastic_ips)
     }
@@ -55,18 +55,18 @@ impl MoveElasticIps for Ec2 {
     ) -> Result<Vec<PrivateAddress>, SourceError> {
         const ACTION: &str = "DescribeNetworkInterfaces";
         let client = self.in_region(region).await?;
-        let operation = client.call(&format!("EC2 {ACTION}"));
+        let operation = client.operation_name(&format!("EC2 {ACTION}"));
         let mut interfaces = Vec::new();
         for filter in filters("attachment.instance-id", instances) {
-            let mut pages = Pages::default();
+            let mut pages = Paginator::default();
             loop {
                 let sdk = client.acquire().await;
                 let request = sdk.ec2.describe_network_interfaces();
                 let request = request.filters(filter.clone()).set_next_token(pages.token());
                 let page = Box::pin(request.send()).await;
-                let page = page.map_err(|error| failed(&client, ACTION, &error))?;
+                let page = page.map_err(|error| convert_error(&client, ACTION, &error))?;
                 interfaces.extend(page.network_interfaces().iter().cloned());
-                if !pages.go_on(&operation, page.next_token())? {
+                if !pages.advance(&operation, page.next_token())? {
                     break;
                 }
             }
@@ -75,14 +75,14 @@ impl MoveElasticIps for Ec2 {
             let attachment = interface.attachment();
             attachment.and_then(NetworkInterfaceAttachment::device_index)
         });
-        let region = &client.name.region;
+        let region = &client.target.region;
         let interfaces = interfaces.iter();
         Ok(interfaces
             .flat_map(|interface| private_addresses(interface, region))
             .collect())
     }
 
-    async fn may_move(&self, address: &ElasticIp, to: &PrivateAddress) -> Result<(), SourceError> {
+    async fn dry_run_move(&self, address: &ElasticIp, to: &PrivateAddress) -> Result<(), SourceError> {
         let client = self.in_region(Some(&address.region)).await?;
         let sdk = client.acquire().await;
         let request = sdk.ec2.associate_address().dry_run(true);
@@ -91,9 +91,9 @@ impl MoveElasticIps for Ec2 {
             .network_interface_id(&to.interface)
             .private_ip_address(to.address.to_string());
         if let Err(error) = Box::pin(request.send()).await
-            && code_of(&error) != Some(WOULD_WORK)
+            && error_code(&error) != Some(DRY_RUN_SUCCEEDED)
         {
-            return Err(failed(&client, ASSOCIATE, &error));
+            return Err(convert_error(&client, ASSOCIATE, &error));
         }
         let Some(association) = &address.association else {
             return Ok(());
@@ -102,14 +102,14 @@ impl MoveElasticIps for Ec2 {
         let request = sdk.ec2.disassociate_address().dry_run(true);
         let request = request.association_id(&association.id);
         match Box::pin(request.send()).await {
-            Err(error) if code_of(&error) != Some(WOULD_WORK) => {
-                Err(failed(&client, DISASSOCIATE, &error))
+            Err(error) if error_code(&error) != Some(DRY_RUN_SUCCEEDED) => {
+                Err(convert_error(&client, DISASSOCIATE, &error))
             }
             _ => Ok(()),
         }
     }
 
-    async fn release(&self, address: &ElasticIp) -> Result<(), SourceError> {
+    async fn disassociate(&self, address: &ElasticIp) -> Result<(), SourceError> {
         let Some(association) = &address.association else {
             return Ok(());
         };
@@ -117,9 +117,9 @@ impl MoveElasticIps for Ec2 {
         let sdk = client.acquire().await;
         let request = sdk.ec2.disassociate_address();
         let request = request.association_id(&association.id).customize();
-        match Box::pin(request.config_override(once()).send()).await {
-            Err(error) if code_of(&error) != Some(IS_OVER) => {
-                Err(failed(&client, DISASSOCIATE, &error))
+        match Box::pin(request.config_override(no_retries()).send()).await {
+            Err(error) if error_code(&error) != Some(ASSOCIATION_NOT_FOUND) => {
+                Err(convert_error(&client, DISASSOCIATE, &error))
             }
             _ => Ok(()),
         }
@@ -139,26 +139,26 @@ impl MoveElasticIps for Ec2 {
             .private_ip_address(to.address.to_string())
             .allow_reassociation(false)
             .customize();
-        match Box::pin(request.config_override(once()).send()).await {
+        match Box::pin(request.config_override(no_retries()).send()).await {
             Ok(response) => Ok(response.association_id.map(|id| Association {
                 id,
                 instance: Some(to.instance.clone()),
             })),
-            Err(error) if code_of(&error) == Some(TAKEN) => Ok(None),
-            Err(error) => Err(failed(&client, ASSOCIATE, &error)),
+            Err(error) if error_code(&error) == Some(ALREADY_ASSOCIATED) => Ok(None),
+            Err(error) => Err(convert_error(&client, ASSOCIATE, &error)),
         }
     }
 }
 
 /// Returns a configuration that disables SDK retries, for mutating calls.
-fn once() -> aws_sdk_ec2::config::Builder {
+fn no_retries() -> aws_sdk_ec2::config::Builder {
     aws_sdk_ec2::Config::builder().retry_config(RetryConfig::disabled())
 }
 
 /// Splits `values` into as many filters called `name` as EC2's limit requires.
 fn filters(name: &str, values: &BTreeSet<String>) -> Vec<Filter> {
     let values: Vec<_> = values.iter().cloned().collect();
-    let chunks = values.chunks(MAX_VALUES);
+    let chunks = values.chunks(MAX_FILTER_VALUES);
     chunks.map(|chunk| {
         let filter = Filter::builder().name(name);
         filter.set_values(Some(chunk.to_vec())).build()
@@ -166,20 +166,20 @@ fn filters(name: &str, values: &BTreeSet<String>) -> Vec<Filter> {
     .collect()
 }
 
-fn code_of<E: ProvideErrorMetadata>(error: &SdkError<E>) -> Option<&str> {
+fn error_code<E: ProvideErrorMetadata>(error: &SdkError<E>) -> Option<&str> {
     error.as_service_error()?.code()
 }
 
 /// Converts the error of `action`. An authorization error names the missing permission.
-fn failed<E>(client: &RegionClient, action: &str, error: &SdkError<E>) -> SourceError
+fn convert_error<E>(client: &RegionClient, action: &str, error: &SdkError<E>) -> SourceError
 where
     E: ProvideErrorMetadata + Error + 'static,
 {
-    let converted = client.failure(&client.call(&format!("EC2 {action}")), error);
+    let converted = client.convert_error(&client.operation_name(&format!("EC2 {action}")), error);
     match converted {
-        SourceError::Refused { what: operation, why: reason } if code_of(error) == Some("UnauthorizedOperation") => {
+        SourceError::Denied { what: operation, reason } if error_code(error) == Some("UnauthorizedOperation") => {
             let reason = format!("the permission ec2:{action} is missing ({reason})");
-            SourceError::Refused { what: operation, why: reason }
+            SourceError::Denied { what: operation, reason }
         }
         converted => converted,
     }

@@ -8,10 +8,10 @@
 mod client;
 mod elastic;
 mod lifecycle;
-mod pages;
-mod reading;
+mod pagination;
+mod convert;
 mod region_client;
 mod spot;
-mod together;
+mod batcher;
 
 pub use client::connect;

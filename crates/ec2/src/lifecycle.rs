@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use hafleet_aws::{Instance, Lifecycle, SourceError};
 
-use crate::pages::Pages;
+use crate::pagination::Paginator;
 use crate::region_client::RegionClient;
 
 /// The maximum number of group names per call (Amazon EC2 Auto Scaling API Reference, `DescribeAutoScalingGroups`).
@@ -13,7 +13,7 @@ const MAX_GROUPS: usize = 50;
 
 /// The groups that Auto Scaling returned, and the states of their instances by ID.
 #[derive(Debug, Default)]
-struct Standing {
+struct GroupStates {
     groups: BTreeSet<String>,
     states: BTreeMap<String, Lifecycle>,
 }
@@ -22,16 +22,16 @@ struct Standing {
 ///
 /// A tagged instance that its group does not list is in the warm pool, which `DescribeAutoScalingGroups` omits. It
 /// cannot be a detached instance, because detaching removes the tag.
-pub(crate) async fn fill_in(
+pub(crate) async fn set_lifecycles(
     client: &RegionClient,
     instances: &mut BTreeMap<String, Instance>,
 ) -> Result<(), SourceError> {
     let groups = instances.values().filter_map(Instance::auto_scaling_group);
     let groups: BTreeSet<_> = groups.map(str::to_owned).collect();
     let groups: Vec<_> = groups.into_iter().collect();
-    let mut group_states = Standing::default();
+    let mut group_states = GroupStates::default();
     for chunk in groups.chunks(MAX_GROUPS) {
-        of_groups(client, chunk, &mut group_states).await?;
+        describe_groups(client, chunk, &mut group_states).await?;
     }
     for (id, instance) in instances {
         let group = instance.auto_scaling_group();
@@ -44,13 +44,13 @@ pub(crate) async fn fill_in(
     Ok(())
 }
 
-async fn of_groups(
+async fn describe_groups(
     client: &RegionClient,
     groups: &[String],
-    group_states: &mut Standing,
+    group_states: &mut GroupStates,
 ) -> Result<(), SourceError> {
-    let operation = client.call("Auto Scaling DescribeAutoScalingGroups");
-    let mut pages = Pages::default();
+    let operation = client.operation_name("Auto Scaling DescribeAutoScalingGroups");
+    let mut pages = Paginator::default();
     loop {
         let sdk = client.acquire().await;
         let page = sdk
@@ -59,7 +59,7 @@ async fn of_groups(
             .set_auto_scaling_group_names(Some(groups.to_vec()))
             .set_next_token(pages.token());
         let page = Box::pin(page.send()).await;
-        let page = page.map_err(|error| client.failure(&operation, &error))?;
+        let page = page.map_err(|error| client.convert_error(&operation, &error))?;
         for group in page.auto_scaling_groups() {
             let name = group.auto_scaling_group_name().map(str::to_owned);
             group_states.groups.extend(name);
@@ -69,7 +69,7 @@ async fn of_groups(
             });
             group_states.states.extend(states);
         }
-        if !pages.go_on(&operation, page.next_token())? {
+        if !pages.advance(&operation, page.next_token())? {
             return Ok(());
         }
     }

@@ -10,7 +10,7 @@ use aws_config::sts::AssumeRoleProvider;
 use aws_credential_types::provider::SharedCredentialsProvider;
 use aws_sdk_ec2::error::{ProvideErrorMetadata, SdkError};
 use hafleet_aws::connect::loader;
-use hafleet_aws::{Ec2Settings, Rate, Reloadable, SourceError, Watch};
+use hafleet_aws::{Ec2Settings, CallRateLimit, Reloadable, SourceError, ResponseInterceptor};
 use tokio::sync::Mutex;
 use tokio::time::Instant;
 
@@ -24,12 +24,12 @@ pub(crate) struct RoleAndRegion {
 /// The clients for one account in one region.
 #[derive(Debug)]
 pub(crate) struct RegionClient {
-    pub(crate) name: RoleAndRegion,
+    pub(crate) target: RoleAndRegion,
     /// The region in which credential providers send their requests.
     home_region: String,
     settings: Ec2Settings,
     clients: Reloadable<SdkClients>,
-    pace: Pace,
+    rate_limiter: RateLimiter,
 }
 
 #[derive(Debug, Clone)]
@@ -42,17 +42,17 @@ impl RegionClient {
     /// Creates a client that loads its configuration at the first call.
     pub(crate) fn new(target: RoleAndRegion, home_region: String, settings: Ec2Settings) -> Self {
         Self {
-            name: target,
+            target,
             home_region,
             clients: Reloadable::default(),
-            pace: Pace::new(settings.rate),
+            rate_limiter: RateLimiter::new(settings.rate),
             settings,
         }
     }
 
     /// Waits until the rate limit allows another call, and returns the SDK clients for that call.
     pub(crate) async fn acquire(&self) -> SdkClients {
-        self.pace.turn().await;
+        self.rate_limiter.acquire().await;
         self.clients.get(Box::pin(self.load())).await
     }
 
@@ -65,9 +65,9 @@ impl RegionClient {
                 loader.retry_config(RetryConfig::standard().with_max_attempts(attempts.max(1)));
         }
         let base = Box::pin(loader.load()).await;
-        let region = Region::new(self.name.region.clone());
+        let region = Region::new(self.target.region.clone());
         let mut config = base.to_builder().region(region.clone());
-        if let Some(role) = &self.name.role {
+        if let Some(role) = &self.target.role {
             let role = AssumeRoleProvider::builder(role)
                 .session_name("hafleet")
                 .region(region)
@@ -77,8 +77,8 @@ impl RegionClient {
             config.set_credentials_provider(Some(SharedCredentialsProvider::new(role)));
         }
         let config = config.build();
-        let ec2 = aws_sdk_ec2::config::Builder::from(&config).interceptor(Watch);
-        let auto_scaling = aws_sdk_autoscaling::config::Builder::from(&config).interceptor(Watch);
+        let ec2 = aws_sdk_ec2::config::Builder::from(&config).interceptor(ResponseInterceptor);
+        let auto_scaling = aws_sdk_autoscaling::config::Builder::from(&config).interceptor(ResponseInterceptor);
         SdkClients {
             ec2: aws_sdk_ec2::Client::from_conf(ec2.build()),
             auto_scaling: aws_sdk_autoscaling::Client::from_conf(auto_scaling.build()),
@@ -86,25 +86,25 @@ impl RegionClient {
     }
 
     /// Converts the error of `operation`. If AWS rejected the caller, a later call reloads the credentials.
-    pub(crate) fn failure<E>(&self, operation: &str, error: &SdkError<E>) -> SourceError
+    pub(crate) fn convert_error<E>(&self, operation: &str, error: &SdkError<E>) -> SourceError
     where
         E: ProvideErrorMetadata + Error + 'static,
     {
-        let error = SourceError::of_call(operation, error);
-        if matches!(error, SourceError::Refused { .. }) {
+        let error = SourceError::from_sdk_error(operation, error);
+        if matches!(error, SourceError::Denied { .. }) {
             self.clients.reject();
         }
         error
     }
 
     /// Returns the `MaxResults` value for `DescribeInstances`.
-    pub(crate) fn instances_a_page(&self) -> i32 {
+    pub(crate) fn page_size(&self) -> i32 {
         i32::from(self.settings.page_size.clamp(5, 1000))
     }
 
     /// Describes `action` with its region and role, for error messages.
-    pub(crate) fn call(&self, action: &str) -> String {
-        let RoleAndRegion { role, region } = &self.name;
+    pub(crate) fn operation_name(&self, action: &str) -> String {
+        let RoleAndRegion { role, region } = &self.target;
         match role {
             Some(role) => format!("{action} in {region} as {role}"),
             None => format!("{action} in {region}"),
@@ -113,7 +113,7 @@ impl RegionClient {
 
     /// Returns the account's enabled regions, or `None` if the credentials lack the permission to list them.
     pub(crate) async fn regions(&self) -> Result<Option<BTreeSet<String>>, SourceError> {
-        let operation = self.call("EC2 DescribeRegions");
+        let operation = self.operation_name("EC2 DescribeRegions");
         let sdk = self.acquire().await;
         match Box::pin(sdk.ec2.describe_regions().send()).await {
             Ok(response) => {
@@ -128,35 +128,35 @@ impl RegionClient {
             Err(SdkError::ServiceError(error)) if error.raw().status().as_u16() == 403 => {
                 Ok(None)
             }
-            Err(error) => Err(self.failure(&operation, &error)),
+            Err(error) => Err(self.convert_error(&operation, &error)),
         }
     }
 }
 
 /// The maximum interval between calls, which also applies if the configured rate is invalid.
-const LONGEST_TOKEN: Duration = Duration::from_secs(3600);
+const MAX_CALL_INTERVAL: Duration = Duration::from_secs(3600);
 
 /// A rate limiter that delays calls instead of rejecting them.
 #[derive(Debug)]
-pub(crate) struct Pace {
-    rate: hafleet_kit::Rate,
-    whole_at: Mutex<Option<Instant>>,
+pub(crate) struct RateLimiter {
+    rate: hafleet_kit::RateQuota,
+    full_at: Mutex<Option<Instant>>,
 }
 
-impl Pace {
-    pub(crate) fn new(rate: Rate) -> Self {
+impl RateLimiter {
+    pub(crate) fn new(rate: CallRateLimit) -> Self {
         let interval = Duration::try_from_secs_f64(1.0 / rate.per_second);
-        let interval = interval.unwrap_or(LONGEST_TOKEN).min(LONGEST_TOKEN);
+        let interval = interval.unwrap_or(MAX_CALL_INTERVAL).min(MAX_CALL_INTERVAL);
         Self {
-            rate: hafleet_kit::Rate::new(interval, interval.saturating_mul(rate.burst.max(1))),
-            whole_at: Mutex::new(None),
+            rate: hafleet_kit::RateQuota::new(interval, interval.saturating_mul(rate.burst.max(1))),
+            full_at: Mutex::new(None),
         }
     }
 
     /// Waits until a call is allowed. Cancelling the wait consumes no token.
-    pub(crate) async fn turn(&self) {
-        let mut full_at = self.whole_at.lock().await;
-        let (next_full_at, wait) = self.rate.using(*full_at, Instant::now());
+    pub(crate) async fn acquire(&self) {
+        let mut full_at = self.full_at.lock().await;
+        let (next_full_at, wait) = self.rate.reserve(*full_at, Instant::now());
         tokio::time::sleep(wait).await;
         *full_at = Some(next_full_at);
     }
@@ -166,16 +166,16 @@ impl Pace {
 mod tests {
     use super::*;
 
-    async fn seconds_for(limiter: &Pace, calls: u32) -> f64 {
+    async fn seconds_for(limiter: &RateLimiter, calls: u32) -> f64 {
         let start = Instant::now();
         for _ in 0..calls {
-            limiter.turn().await;
+            limiter.acquire().await;
         }
         start.elapsed().as_secs_f64()
     }
 
-    fn pace() -> Pace {
-        Pace::new(Rate {
+    fn limiter() -> RateLimiter {
+        RateLimiter::new(CallRateLimit {
             burst: 5,
             per_second: 2.0,
         })
@@ -183,7 +183,7 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn burst_is_immediate_then_rate_applies() {
-        let limiter = pace();
+        let limiter = limiter();
         assert!(seconds_for(&limiter, 5).await < 0.01);
         let elapsed = seconds_for(&limiter, 4).await;
         assert!((1.9..2.1).contains(&elapsed), "{elapsed}");
@@ -191,7 +191,7 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn bucket_refills_only_to_capacity() {
-        let limiter = pace();
+        let limiter = limiter();
         seconds_for(&limiter, 5).await;
         tokio::time::advance(Duration::from_secs(3600)).await;
         assert!(seconds_for(&limiter, 5).await < 0.01);
@@ -201,7 +201,7 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn invalid_rate_waits_at_most_an_hour() {
         for per_second in [0.0, -1.0, f64::NAN, f64::INFINITY] {
-            let limiter = Pace::new(Rate {
+            let limiter = RateLimiter::new(CallRateLimit {
                 burst: 1,
                 per_second,
             });
@@ -211,9 +211,9 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn cancelled_wait_consumes_no_token() {
-        let limiter = pace();
+        let limiter = limiter();
         seconds_for(&limiter, 5).await;
-        let cancelled = tokio::time::timeout(Duration::from_millis(100), limiter.turn()).await;
+        let cancelled = tokio::time::timeout(Duration::from_millis(100), limiter.acquire()).await;
         assert!(cancelled.is_err());
         let next = seconds_for(&limiter, 1).await;
         assert!(next < 0.45, "{next}");

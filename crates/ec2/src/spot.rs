@@ -5,16 +5,16 @@ use std::collections::{BTreeMap, BTreeSet};
 use aws_sdk_ec2::types::Filter;
 use hafleet_aws::{Instance, Lifecycle, SourceError};
 
-use crate::pages::Pages;
+use crate::pagination::Paginator;
 use crate::region_client::RegionClient;
 
 /// The status codes that announce an interruption (Amazon EC2 User Guide, "Spot request status codes").
-const MARKED: [&str; 2] = ["marked-for-termination", "marked-for-stop"];
+const INTERRUPTION_CODES: [&str; 2] = ["marked-for-termination", "marked-for-stop"];
 
 /// Sets the lifecycle of the `spot` instances that EC2 is about to interrupt.
 ///
 /// The permission is optional: without it, the instances get a warning and stay in service.
-pub(crate) async fn fill_in(
+pub(crate) async fn mark_interrupted(
     client: &RegionClient,
     spot: &BTreeSet<String>,
     instances: &mut BTreeMap<String, Instance>,
@@ -22,8 +22,8 @@ pub(crate) async fn fill_in(
     if spot.is_empty() {
         return Ok(());
     }
-    let notices = match marked(client).await {
-        Err(SourceError::Refused { what, why: reason }) => {
+    let notices = match interruption_notices(client).await {
+        Err(SourceError::Denied { what, reason }) => {
             let warning = format!(
                 "Spot Instances get traffic until they are interrupted; grant ec2:DescribeSpotInstanceRequests ({what}: {reason})"
             );
@@ -44,15 +44,15 @@ pub(crate) async fn fill_in(
     Ok(())
 }
 
-async fn marked(client: &RegionClient) -> Result<Vec<(String, String)>, SourceError> {
-    let operation = client.call("EC2 DescribeSpotInstanceRequests");
-    let codes = MARKED.map(str::to_owned).to_vec();
+async fn interruption_notices(client: &RegionClient) -> Result<Vec<(String, String)>, SourceError> {
+    let operation = client.operation_name("EC2 DescribeSpotInstanceRequests");
+    let codes = INTERRUPTION_CODES.map(str::to_owned).to_vec();
     let filter = Filter::builder()
         .name("status-code")
         .set_values(Some(codes))
         .build();
     let mut notices = Vec::new();
-    let mut pages = Pages::default();
+    let mut pages = Paginator::default();
     loop {
         let sdk = client.acquire().await;
         let page = sdk
@@ -61,10 +61,10 @@ async fn marked(client: &RegionClient) -> Result<Vec<(String, String)>, SourceEr
             .filters(filter.clone())
             .set_next_token(pages.token());
         let page = Box::pin(page.send()).await;
-        let page = page.map_err(|error| SourceError::of_call(&operation, &error))?;
+        let page = page.map_err(|error| SourceError::from_sdk_error(&operation, &error))?;
         for request in page.spot_instance_requests() {
             let code = request.status().and_then(|status| status.code());
-            let code = code.filter(|code| MARKED.contains(code));
+            let code = code.filter(|code| INTERRUPTION_CODES.contains(code));
             notices.extend(
                 request
                     .instance_id()
@@ -72,7 +72,7 @@ async fn marked(client: &RegionClient) -> Result<Vec<(String, String)>, SourceEr
                     .map(|(id, code)| (id.to_owned(), code.to_owned())),
             );
         }
-        if !pages.go_on(&operation, page.next_token())? {
+        if !pages.advance(&operation, page.next_token())? {
             return Ok(notices);
         }
     }

@@ -17,16 +17,16 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use aws::{Cloud, Fault, Gate, KEY, ManyInstances, REGION};
-use hafleet_aws::{AskEc2, Ec2Settings, Instance, InstanceQuery, SourceError, StaticKey};
+use aws::{MockAws, AwsFault, FaultProxy, ACCESS_KEY_ID, BulkInstanceServer, REGION};
+use hafleet_aws::{Ec2Api, Ec2Settings, Instance, InstanceQuery, SourceError, StaticKey};
 use hafleet_ec2::connect;
 
-fn settings(cloud: &Cloud) -> Ec2Settings {
+fn settings(cloud: &MockAws) -> Ec2Settings {
     Ec2Settings {
         endpoint: Some(cloud.endpoint()),
         region: Some(REGION.into()),
         key: Some(StaticKey {
-            id: KEY.into(),
+            id: ACCESS_KEY_ID.into(),
             secret: "nobody checks it".into(),
         }),
         page_size: 5,
@@ -42,7 +42,7 @@ fn in_groups(groups: &[&str]) -> InstanceQuery {
     }
 }
 
-async fn ids(ec2: &Arc<dyn AskEc2>, query: &InstanceQuery) -> Vec<String> {
+async fn ids(ec2: &Arc<dyn Ec2Api>, query: &InstanceQuery) -> Vec<String> {
     let instances = ec2.instances(query).await.unwrap();
     instances.into_iter().map(|instance| instance.id).collect()
 }
@@ -54,15 +54,15 @@ fn sorted(mut ids: Vec<String>) -> Vec<String> {
 
 #[tokio::test]
 async fn instances_match_every_kind_of_filter() {
-    let cloud = Cloud::start();
+    let cloud = MockAws::start();
     let ec2 = connect(settings(&cloud));
-    let (web, api) = (cloud.add_group("web"), cloud.add_group("api"));
-    let front = cloud.add(&web, &[("role", "front"), ("port", "81")]);
-    let back = cloud.add(&api, &[("role", "back")]);
-    let stopped = cloud.add(&web, &[]);
-    cloud.stop(&[&stopped]);
-    let terminated = cloud.add(&web, &[]);
-    cloud.remove(&[&terminated]);
+    let (web, api) = (cloud.add_security_group("web"), cloud.add_security_group("api"));
+    let front = cloud.launch_instance(&web, &[("role", "front"), ("port", "81")]);
+    let back = cloud.launch_instance(&api, &[("role", "back")]);
+    let stopped = cloud.launch_instance(&web, &[]);
+    cloud.stop_instances(&[&stopped]);
+    let terminated = cloud.launch_instance(&web, &[]);
+    cloud.terminate_instances(&[&terminated]);
 
     let only_front = vec![front.clone()];
     assert_eq!(ids(&ec2, &in_groups(&[&web])).await, only_front);
@@ -101,43 +101,43 @@ async fn instances_match_every_kind_of_filter() {
 
 #[tokio::test]
 async fn reads_all_pages_and_fails_if_any_page_fails() {
-    let cloud = Cloud::start();
+    let cloud = MockAws::start();
     let ec2 = connect(settings(&cloud));
-    let web = cloud.add_group("web");
-    let all: Vec<_> = (0..12).map(|_| cloud.add(&web, &[])).collect();
+    let web = cloud.add_security_group("web");
+    let all: Vec<_> = (0..12).map(|_| cloud.launch_instance(&web, &[])).collect();
     let query = in_groups(&["web"]);
     assert_eq!(ids(&ec2, &query).await, sorted(all));
-    assert_eq!(cloud.gate().count("DescribeInstances"), 3);
+    assert_eq!(cloud.proxy().call_count("DescribeInstances"), 3);
 
     for fault in [
-        Fault::HalfPage,
-        Fault::HalfPageUnnoticed,
-        Fault::FailingPage,
+        AwsFault::TruncatedPage,
+        AwsFault::SilentlyTruncatedPage,
+        AwsFault::FailingPage,
     ] {
-        cloud.gate().set(fault);
+        cloud.proxy().set_fault(fault);
         let error = ec2.instances(&query).await.unwrap_err();
         let is_expected = matches!(
             (fault, &error),
-            (Fault::FailingPage, SourceError::Broken { .. })
+            (AwsFault::FailingPage, SourceError::ServerError { .. })
                 | (
-                    Fault::HalfPage | Fault::HalfPageUnnoticed,
+                    AwsFault::TruncatedPage | AwsFault::SilentlyTruncatedPage,
                     SourceError::Malformed { .. }
                 )
         );
         assert!(is_expected, "{fault:?}: {error:?}");
     }
-    cloud.mend();
+    cloud.clear_fault();
     assert_eq!(ids(&ec2, &query).await.len(), 12);
 }
 
 #[tokio::test]
 async fn five_thousand_instances_take_five_calls() {
-    let cloud = Cloud::start();
-    cloud.add(&cloud.add_group("web"), &[("port", "81")]);
+    let cloud = MockAws::start();
+    cloud.launch_instance(&cloud.add_security_group("web"), &[("port", "81")]);
     let describe = [("Action", "DescribeInstances")];
     let pattern = cloud.moto().call(REGION, "ec2", &describe);
-    let many = ManyInstances::start(5000, &pattern);
-    let gate = Gate::before(many.address());
+    let many = BulkInstanceServer::start(5000, &pattern);
+    let gate = FaultProxy::start(many.address());
     let ec2 = connect(Ec2Settings {
         endpoint: Some(gate.endpoint()),
         page_size: 1000,
@@ -151,31 +151,31 @@ async fn five_thousand_instances_take_five_calls() {
 
 #[tokio::test]
 async fn failures_are_classified() {
-    let cloud = Cloud::start();
+    let cloud = MockAws::start();
     let ec2 = connect(settings(&cloud));
     let query = in_groups(&["web"]);
     let error_for = async |fault| {
-        cloud.gate().set(fault);
+        cloud.proxy().set_fault(fault);
         ec2.instances(&query).await.unwrap_err()
     };
-    let error = error_for(Fault::Throttled).await;
+    let error = error_for(AwsFault::Throttled).await;
     assert!(matches!(error, SourceError::Throttled { .. }), "{error:?}");
     assert!(
         error.to_string().contains("RequestLimitExceeded"),
         "{error}"
     );
-    let error = error_for(Fault::Denied).await;
-    assert!(matches!(error, SourceError::Refused { .. }), "{error:?}");
+    let error = error_for(AwsFault::Denied).await;
+    assert!(matches!(error, SourceError::Denied { .. }), "{error:?}");
     let fragment = "EC2 DescribeInstances in eu-west-1 denied access";
     assert!(error.to_string().starts_with(fragment), "{error}");
-    let error = error_for(Fault::Down).await;
+    let error = error_for(AwsFault::Down).await;
     assert!(
         matches!(error, SourceError::Unreachable { .. }),
         "{error:?}"
     );
-    let error = error_for(Fault::OtherPage).await;
+    let error = error_for(AwsFault::CaptivePortal).await;
     assert!(matches!(error, SourceError::Malformed { .. }), "{error:?}");
-    cloud.gate().set(Fault::Slow);
+    cloud.proxy().set_fault(AwsFault::Hang);
     let short_timeout = connect(Ec2Settings {
         timeout: Duration::from_millis(300),
         ..settings(&cloud)
@@ -185,29 +185,29 @@ async fn failures_are_classified() {
         matches!(error, SourceError::Unreachable { .. }),
         "{error:?}"
     );
-    cloud.mend();
+    cloud.clear_fault();
     assert_eq!(ids(&ec2, &query).await, [""; 0]);
 }
 
 #[tokio::test]
 async fn throttled_call_is_retried() {
-    let cloud = Cloud::start();
+    let cloud = MockAws::start();
     let ec2 = connect(Ec2Settings {
         attempts: Some(3),
         ..settings(&cloud)
     });
-    cloud.gate().set(Fault::Throttled);
+    cloud.proxy().set_fault(AwsFault::Throttled);
     let error = ec2.instances(&in_groups(&["web"])).await.unwrap_err();
     assert!(matches!(error, SourceError::Throttled { .. }), "{error:?}");
-    assert_eq!(cloud.gate().actions(), ["DescribeInstances"; 3]);
+    assert_eq!(cloud.proxy().actions(), ["DescribeInstances"; 3]);
 }
 
 #[tokio::test]
 async fn queries_span_regions_and_accounts() {
-    let cloud = Cloud::start();
+    let cloud = MockAws::start();
     let ec2 = connect(settings(&cloud));
-    let local = cloud.add(&cloud.add_group("web"), &[]);
-    let remote = cloud.add_in("us-east-1", &cloud.add_group_in("us-east-1", "web"), &[]);
+    let local = cloud.launch_instance(&cloud.add_security_group("web"), &[]);
+    let remote = cloud.launch_instance_in("us-east-1", &cloud.add_security_group_in("us-east-1", "web"), &[]);
     let query = InstanceQuery {
         regions: ["eu-west-1".to_owned(), "us-east-1".to_owned()].into(),
         ..in_groups(&["web"])
@@ -225,20 +225,20 @@ async fn queries_span_regions_and_accounts() {
         roles: [role.clone()].into(),
         ..InstanceQuery::default()
     };
-    cloud.gate().set(Fault::RoleFailing);
+    cloud.proxy().set_fault(AwsFault::RoleFailing);
     let error = ec2.instances(&as_role).await.unwrap_err();
     assert!(
         matches!(error, SourceError::Unreachable { .. }),
         "{error:?}"
     );
-    cloud.gate().set(Fault::RoleDenied);
+    cloud.proxy().set_fault(AwsFault::RoleDenied);
     let error = ec2.instances(&as_role).await.unwrap_err();
-    assert!(matches!(error, SourceError::Refused { .. }), "{error:?}");
+    assert!(matches!(error, SourceError::Denied { .. }), "{error:?}");
     for fragment in [role.as_str(), "must allow sts:AssumeRole"] {
         assert!(error.to_string().contains(fragment), "{error}");
     }
-    cloud.mend();
-    let denied = cloud.gate().count("AssumeRole");
+    cloud.clear_fault();
+    let denied = cloud.proxy().call_count("AssumeRole");
     // A denial is cached for a few seconds.
     let allowed = async {
         while ec2.instances(&as_role).await.is_err() {
@@ -248,15 +248,15 @@ async fn queries_span_regions_and_accounts() {
     let allowed = tokio::time::timeout(Duration::from_secs(60), allowed).await;
     allowed.expect("AssumeRole is retried");
     assert_eq!(ids(&ec2, &as_role).await, [other_account_instance]);
-    assert_eq!(cloud.gate().count("AssumeRole"), denied + 1);
+    assert_eq!(cloud.proxy().call_count("AssumeRole"), denied + 1);
     ids(&ec2, &as_role).await;
-    let assumed = cloud.gate().count("AssumeRole") - denied;
+    let assumed = cloud.proxy().call_count("AssumeRole") - denied;
     assert_eq!(assumed, 1, "credentials are cached");
 }
 
 #[tokio::test]
 async fn expired_credentials_are_refreshed() {
-    let cloud = Cloud::start();
+    let cloud = MockAws::start();
     let ec2 = connect(settings(&cloud));
     let blue = cloud.add_auto_scaling_group("blue", 1);
     let role = cloud.add_account("123456789012").0;
@@ -266,32 +266,32 @@ async fn expired_credentials_are_refreshed() {
         ..InstanceQuery::default()
     };
     assert_eq!(ids(&ec2, &query).await, blue);
-    cloud.gate().set(Fault::AutoScalingExpired);
+    cloud.proxy().set_fault(AwsFault::AutoScalingExpired);
     let error = ec2.instances(&query).await.unwrap_err();
     assert!(error.to_string().contains("ExpiredToken"), "{error}");
     assert_eq!(ids(&ec2, &query).await, blue);
-    assert_eq!(cloud.gate().count("AssumeRole"), 2);
+    assert_eq!(cloud.proxy().call_count("AssumeRole"), 2);
 }
 
 #[tokio::test]
 async fn clock_skew_is_corrected() {
-    let cloud = Cloud::start();
+    let cloud = MockAws::start();
     let ec2 = connect(Ec2Settings {
         attempts: Some(2),
         ..settings(&cloud)
     });
-    let instance_id = cloud.add(&cloud.add_group("web"), &[]);
-    cloud.gate().set(Fault::OtherClock);
+    let instance_id = cloud.launch_instance(&cloud.add_security_group("web"), &[]);
+    cloud.proxy().set_fault(AwsFault::ClockSkew);
     assert_eq!(ids(&ec2, &in_groups(&["web"])).await, [instance_id.as_str()]);
-    assert_eq!(cloud.gate().count("DescribeInstances"), 2);
+    assert_eq!(cloud.proxy().call_count("DescribeInstances"), 2);
     assert_eq!(ids(&ec2, &in_groups(&["web"])).await, [instance_id]);
-    let calls = cloud.gate().count("DescribeInstances");
+    let calls = cloud.proxy().call_count("DescribeInstances");
     assert_eq!(calls, 3, "the clock skew is remembered");
 }
 
 #[tokio::test]
 async fn lifecycle_comes_from_auto_scaling() {
-    let cloud = Cloud::start();
+    let cloud = MockAws::start();
     let ec2 = connect(settings(&cloud));
     let blue = cloud.add_auto_scaling_group("blue", 3);
     cloud.add_auto_scaling_group("green", 1);
@@ -299,7 +299,7 @@ async fn lifecycle_comes_from_auto_scaling() {
         auto_scaling_groups: ["blue".to_owned()].into(),
         ..InstanceQuery::default()
     };
-    cloud.set_aside("blue", &blue[0]);
+    cloud.enter_standby("blue", &blue[0]);
     let instances = ec2.instances(&query).await.unwrap();
     assert_eq!(instances.len(), 3);
     for instance in instances {
@@ -313,11 +313,11 @@ async fn lifecycle_comes_from_auto_scaling() {
         assert_eq!(state, expected);
         assert_eq!(instance.is_in_service(), instance.id != blue[0]);
     }
-    assert_eq!(cloud.gate().count("DescribeAutoScalingGroups"), 1);
+    assert_eq!(cloud.proxy().call_count("DescribeAutoScalingGroups"), 1);
 
-    cloud.gate().set(Fault::AutoScalingDenied);
+    cloud.proxy().set_fault(AwsFault::AutoScalingDenied);
     let error = ec2.instances(&query).await.unwrap_err();
-    assert!(matches!(error, SourceError::Refused { .. }), "{error:?}");
+    assert!(matches!(error, SourceError::Denied { .. }), "{error:?}");
     assert!(
         error.to_string().contains("DescribeAutoScalingGroups"),
         "{error}"
@@ -331,30 +331,30 @@ async fn lifecycle_comes_from_auto_scaling() {
 
 #[tokio::test]
 async fn warm_pool_and_interrupted_spot_are_not_in_service() {
-    let cloud = Cloud::start();
+    let cloud = MockAws::start();
     let ec2 = connect(settings(&cloud));
     let blue = cloud.add_auto_scaling_group("blue", 3);
     let query = InstanceQuery {
         auto_scaling_groups: ["blue".to_owned()].into(),
         ..InstanceQuery::default()
     };
-    cloud.warm(&blue[0]);
+    cloud.move_to_warm_pool(&blue[0]);
     let serving = async |query| {
         let instances = ec2.instances(query).await.unwrap();
         let serving = instances.into_iter().filter(Instance::is_in_service);
         serving.map(|instance| instance.id).collect::<Vec<_>>()
     };
     assert_eq!(serving(&query).await, sorted(blue[1..].to_vec()));
-    let spot = cloud.gate().count("DescribeSpotInstanceRequests");
+    let spot = cloud.proxy().call_count("DescribeSpotInstanceRequests");
     assert_eq!(spot, 0, "there are no Spot Instances");
 
-    let (surviving, interrupted) = (cloud.add_spot(), cloud.add_spot());
+    let (surviving, interrupted) = (cloud.launch_spot_instance(), cloud.launch_spot_instance());
     let query = in_groups(&["default"]);
     assert_eq!(serving(&query).await.len(), 2);
-    cloud.interrupt(&interrupted);
+    cloud.interrupt_spot_instance(&interrupted);
     assert_eq!(serving(&query).await, [surviving]);
 
-    cloud.gate().set(Fault::SpotDenied);
+    cloud.proxy().set_fault(AwsFault::SpotDenied);
     let unchecked = ec2.instances(&query).await.unwrap();
     assert_eq!(unchecked.len(), 2);
     let warning = unchecked[0].warning.as_deref().unwrap();
@@ -366,9 +366,9 @@ async fn warm_pool_and_interrupted_spot_are_not_in_service() {
 
 #[tokio::test]
 async fn cancelled_query_leaves_client_usable() {
-    let cloud = Cloud::start();
+    let cloud = MockAws::start();
     let ec2 = connect(settings(&cloud));
-    cloud.gate().set(Fault::Slow);
+    cloud.proxy().set_fault(AwsFault::Hang);
     let start = Instant::now();
     let limit = Duration::from_millis(200);
     let query = in_groups(&["web"]);
@@ -378,19 +378,19 @@ async fn cancelled_query_leaves_client_usable() {
             .is_err()
     );
     assert!(start.elapsed() < Duration::from_secs(5));
-    cloud.mend();
+    cloud.clear_fault();
     assert_eq!(ids(&ec2, &query).await, [""; 0]);
 }
 
 #[tokio::test]
 async fn operation_timeout_bounds_retries_and_names_the_call() {
-    let cloud = Cloud::start();
+    let cloud = MockAws::start();
     let ec2 = connect(Ec2Settings {
         timeout: Duration::from_millis(400),
         attempts: Some(100),
         ..settings(&cloud)
     });
-    cloud.gate().set(Fault::Slow);
+    cloud.proxy().set_fault(AwsFault::Hang);
     let query = in_groups(&["web"]);
     let result = tokio::time::timeout(Duration::from_secs(10), ec2.instances(&query)).await;
     let error = result.unwrap().unwrap_err().to_string();

@@ -22,18 +22,18 @@ pub struct FleetCertificate {
 
 /// A fleet certificate with its path on this node. Cheap to clone.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct HeldCertificate(Arc<InFile>);
+pub struct InstalledCertificate(Arc<CertificateFile>);
 
 #[derive(Debug, PartialEq, Eq)]
-struct InFile {
+struct CertificateFile {
     certificate: FleetCertificate,
     path: String,
     digest: Digest,
 }
 
-impl HeldCertificate {
+impl InstalledCertificate {
     fn new(dir: &str, certificate: FleetCertificate) -> Self {
-        Self(Arc::new(InFile {
+        Self(Arc::new(CertificateFile {
             path: format!("{dir}/{}", certificate.name),
             digest: Digest::of(certificate.pem.expose().as_bytes()),
             certificate,
@@ -61,22 +61,22 @@ impl HeldCertificate {
     }
 
     /// Returns whether `sha1`, as HAProxy reports it, is this certificate's fingerprint.
-    pub fn is_served_as(&self, sha1: &str) -> bool {
+    pub fn has_fingerprint(&self, sha1: &str) -> bool {
         self.0.certificate.sha1.eq_ignore_ascii_case(sha1)
     }
 }
 
 /// All fleet certificates on a node, and the thumbprint of the ACME account key.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub struct Held {
+pub struct InstalledCertificates {
     dir: String,
-    by_name: BTreeMap<String, HeldCertificate>,
+    by_name: BTreeMap<String, InstalledCertificate>,
     thumbprint: Option<Arc<str>>,
 }
 
-impl Held {
+impl InstalledCertificates {
     /// Creates an empty set whose files will be in `dir`.
-    pub fn nothing_in(dir: &Path) -> Self {
+    pub fn empty_in(dir: &Path) -> Self {
         Self {
             dir: dir.display().to_string(),
             by_name: BTreeMap::new(),
@@ -86,7 +86,7 @@ impl Held {
 
     /// Sets the thumbprint of the fleet's ACME account key (RFC 8555, section 8.1).
     #[must_use]
-    pub fn proving_by(self, thumbprint: Option<&str>) -> Self {
+    pub fn with_acme_thumbprint(self, thumbprint: Option<&str>) -> Self {
         Self {
             thumbprint: thumbprint.map(Arc::from),
             ..self
@@ -99,13 +99,13 @@ impl Held {
     }
 
     /// Returns a copy that holds exactly `certificates`. Unchanged certificates are not hashed again.
-    pub fn with(&self, certificates: Vec<FleetCertificate>) -> Self {
+    pub fn replaced_with(&self, certificates: Vec<FleetCertificate>) -> Self {
         let install = |certificate: FleetCertificate| {
             let name = certificate.name.to_string();
             let previous = self.by_name.get(&name);
             let unchanged = previous.filter(|previous| previous.0.certificate == certificate);
             let installed = unchanged.cloned();
-            let installed = installed.unwrap_or_else(|| HeldCertificate::new(&self.dir, certificate));
+            let installed = installed.unwrap_or_else(|| InstalledCertificate::new(&self.dir, certificate));
             (name, installed)
         };
         Self {
@@ -116,33 +116,33 @@ impl Held {
     }
 
     /// Returns a copy that also holds the `additional` certificates.
-    pub fn and(&self, additional: impl IntoIterator<Item = FleetCertificate>) -> Self {
+    pub fn extended_with(&self, additional: impl IntoIterator<Item = FleetCertificate>) -> Self {
         let mut extended = self.clone();
         for certificate in additional {
             let name = certificate.name.to_string();
-            let installed = HeldCertificate::new(&self.dir, certificate);
+            let installed = InstalledCertificate::new(&self.dir, certificate);
             extended.by_name.insert(name, installed);
         }
         extended
     }
 
     /// Iterates over the certificates in name order.
-    pub fn iter(&self) -> impl Iterator<Item = &HeldCertificate> {
+    pub fn iter(&self) -> impl Iterator<Item = &InstalledCertificate> {
         self.by_name.values()
     }
 
     /// Returns whether the set has exactly this version of `certificate`.
-    pub fn has(&self, certificate: &HeldCertificate) -> bool {
+    pub fn contains(&self, certificate: &InstalledCertificate) -> bool {
         self.by_name.get(certificate.name().as_str()) == Some(certificate)
     }
 
-    pub fn get(&self, name: &CertificateName) -> Option<&HeldCertificate> {
+    pub fn get(&self, name: &CertificateName) -> Option<&InstalledCertificate> {
         self.by_name.get(name.as_str())
     }
 
     /// Returns whether both sets render the same configuration. That depends on the paths and the thumbprint, but not
     /// on the certificates' content.
-    pub fn is_rendered_as(&self, other: &Self) -> bool {
+    pub fn renders_same_as(&self, other: &Self) -> bool {
         self.dir == other.dir
             && self.thumbprint == other.thumbprint
             && self.by_name.keys().eq(other.by_name.keys())
@@ -166,16 +166,16 @@ impl Held {
 
     /// Returns the certificates whose paths occur in `texts`, which are a configuration and its crt-lists. This
     /// includes references in templates and raw lines.
-    pub fn used_in(&self, texts: &[&str]) -> Vec<HeldCertificate> {
+    pub fn used_in(&self, texts: &[&str]) -> Vec<InstalledCertificate> {
         let mut names = BTreeSet::new();
-        let prefixes = self.beginnings();
+        let prefixes = self.path_prefixes();
         let pairs = texts
             .iter()
             .flat_map(|text| prefixes.iter().map(move |prefix| (*text, prefix)));
         for (text, prefix) in pairs {
             for (offset, _) in text.match_indices(prefix.as_str()) {
                 let rest = &text[offset + prefix.len()..];
-                let end = rest.find(|c| !is_of_name(c)).unwrap_or(rest.len());
+                let end = rest.find(|c| !is_name_char(c)).unwrap_or(rest.len());
                 names.insert(&rest[..end]);
             }
         }
@@ -185,7 +185,7 @@ impl Held {
 
     /// Returns the directory prefix of the certificate paths, plus its quoted form if the directory has special
     /// characters.
-    fn beginnings(&self) -> Vec<String> {
+    fn path_prefixes(&self) -> Vec<String> {
         if self.by_name.is_empty() {
             return Vec::new();
         }
@@ -196,6 +196,6 @@ impl Held {
     }
 }
 
-fn is_of_name(c: char) -> bool {
+fn is_name_char(c: char) -> bool {
     c.is_ascii_alphanumeric() || "-_.@+".contains(c)
 }

@@ -16,10 +16,10 @@ use crate::text::sections;
 use lines::Lines;
 
 /// The prefix of the numbered environment variables that hold the inherited sockets.
-pub const SOCKET: &str = "HAFLEET_SOCKET_";
+pub const SOCKET_VAR_PREFIX: &str = "HAFLEET_SOCKET_";
 
 /// The `global` keywords that configure the process, its privileges or its reporting. A dry run drops them.
-const OF_PROCESS: [&str; 39] = [
+const PROCESS_KEYWORDS: [&str; 39] = [
     "busy-polling",
     "chroot",
     "cpu-map",
@@ -62,7 +62,7 @@ const OF_PROCESS: [&str; 39] = [
 ];
 
 /// The sections that only communicate with other systems or store certificates. A dry run drops them.
-const SPEAKING: [&str; 7] = [
+const EXTERNAL_SECTIONS: [&str; 7] = [
     "acme",
     "crt-store",
     "log-forward",
@@ -74,15 +74,15 @@ const SPEAKING: [&str; 7] = [
 
 /// A way in which a dry run can decide differently from production.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub enum Difference {
+pub enum DryRunDifference {
     /// A route for a percentage of requests never matches.
-    Share,
+    Percentage,
     /// Requests and connections are not counted.
-    Count,
+    Counter,
     /// No client certificate is requested.
     ClientCertificate,
     /// An external agent or DNS lookup gets no response.
-    Question,
+    ExternalLookup,
 }
 
 /// A rewritten configuration, with the data that maps its results back to the original.
@@ -93,16 +93,16 @@ pub struct DryRun {
     /// For each line of `text`, the 1-based line in the original, or 0 if it was added.
     pub lines: Vec<usize>,
     /// The binds, indexed by the number of their inherited socket.
-    pub entrances: Vec<Entrance>,
+    pub binds: Vec<DryRunBind>,
     /// The line of each frontend's `default_backend`.
-    defaults: BTreeMap<String, usize>,
+    default_backend_lines: BTreeMap<String, usize>,
     /// The proxy name and line of each difference.
-    differences: Vec<(String, usize, Difference)>,
+    differences: Vec<(String, usize, DryRunDifference)>,
 }
 
 /// One `bind` line of the original configuration.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Entrance {
+pub struct DryRunBind {
     pub frontend: String,
     /// The addresses and ports on that line.
     pub listeners: Vec<Listener>,
@@ -111,7 +111,7 @@ pub struct Entrance {
 impl DryRun {
     /// Rewrites the complete configuration `text`. `certificate` is the quoted path of the certificate that all TLS
     /// binds serve.
-    pub fn of(text: &str, certificate: &str) -> Self {
+    pub fn new(text: &str, certificate: &str) -> Self {
         // Treat VIPs as ordinary listeners, whichever node holds them.
         let listeners = listeners_by_line(&text.replace(" transparent", ""));
         let source_lines: Vec<_> = text.lines().collect();
@@ -123,34 +123,34 @@ impl DryRun {
         let mut run = Self {
             text: String::new(),
             lines: Vec::new(),
-            entrances: Vec::new(),
-            defaults: BTreeMap::new(),
+            binds: Vec::new(),
+            default_backend_lines: BTreeMap::new(),
             differences: Vec::new(),
         };
         for section in sections(text) {
             let header = source_lines.get(section.line).copied().unwrap_or_default();
             match section.kind() {
                 "defaults" | "frontend" | "listen" | "backend" => {
-                    lines.take(section.line, header);
-                    run.proxy(&mut lines, &section, &listeners, certificate);
+                    lines.copy(section.line, header);
+                    run.rewrite_proxy(&mut lines, &section, &listeners, certificate);
                 }
-                kind if SPEAKING.contains(&kind) => lines.conditions(&section),
+                kind if EXTERNAL_SECTIONS.contains(&kind) => lines.copy_conditionals(&section),
                 "peers" => {
-                    lines.take(section.line, header);
+                    lines.copy(section.line, header);
                     lines.add("    disabled");
-                    lines.some(&section, |words| words.first() == Some(&"table"));
+                    lines.copy_matching(&section, |words| words.first() == Some(&"table"));
                 }
                 "global" => {
-                    lines.take(section.line, header);
-                    lines.some(&section, |words| {
+                    lines.copy(section.line, header);
+                    lines.copy_matching(&section, |words| {
                         let word = words.iter().find(|word| **word != "no");
-                        !word.is_some_and(|word| OF_PROCESS.contains(word))
+                        !word.is_some_and(|word| PROCESS_KEYWORDS.contains(word))
                     });
                 }
-                "" => lines.some(&section, |_| true),
+                "" => lines.copy_matching(&section, |_| true),
                 _ => {
-                    lines.take(section.line, header);
-                    lines.some(&section, |_| true);
+                    lines.copy(section.line, header);
+                    lines.copy_matching(&section, |_| true);
                 }
             }
         }
@@ -162,12 +162,12 @@ impl DryRun {
     ///
     /// # Errors
     /// Fails if no frontend listens there, or if several do.
-    pub fn entrance(&self, port: u16, to: Option<IpAddr>) -> Result<usize, String> {
-        let has_port = |entrance: &&(usize, &Entrance)| {
+    pub fn bind(&self, port: u16, to: Option<IpAddr>) -> Result<usize, String> {
+        let has_port = |entrance: &&(usize, &DryRunBind)| {
             let mut listeners = entrance.1.listeners.iter();
             listeners.any(|listener| listener.port == port)
         };
-        let candidates: Vec<_> = self.entrances.iter().enumerate().collect();
+        let candidates: Vec<_> = self.binds.iter().enumerate().collect();
         let candidates: Vec<_> = candidates.iter().filter(has_port).collect();
         let find_by_address = |address: Option<IpAddr>| {
             let is_match = |listener: &Listener| (listener.port, listener.address) == (port, address);
@@ -199,15 +199,15 @@ impl DryRun {
     }
 
     /// Returns the 1-based line of the `default_backend` of `frontend`.
-    pub fn default_of(&self, frontend: &str) -> Option<usize> {
-        self.defaults.get(frontend).copied()
+    pub fn default_backend_line(&self, frontend: &str) -> Option<usize> {
+        self.default_backend_lines.get(frontend).copied()
     }
 
     /// Returns the differences from production in the sections of `proxies`, with their 1-based lines.
     pub fn differences<'a>(
         &'a self,
         proxies: [&'a str; 2],
-    ) -> impl Iterator<Item = (usize, Difference)> + 'a {
+    ) -> impl Iterator<Item = (usize, DryRunDifference)> + 'a {
         let all = self.differences.iter();
         let relevant = all.filter(move |(proxy, ..)| proxies.contains(&&**proxy));
         relevant.map(|(_, line, difference)| (*line, *difference))
@@ -215,7 +215,7 @@ impl DryRun {
 }
 
 /// Returns a copy of `map` with all route percentages set to 0, for a dry run.
-pub fn without_shares(map: &RenderedMap) -> RenderedMap {
+pub fn without_percentages(map: &RenderedMap) -> RenderedMap {
     let entries = map.entries.iter().map(|(key, value)| {
         let value = match key.starts_with("share:") {
             true => "0",

@@ -7,6 +7,6 @@ pub(crate) struct InProcess;
 
 impl TemplateEngine for InProcess {
     fn expand(&self, template: Template) -> Result<String, TemplateError> {
-        template.expand_here()
+        template.expand_in_process()
     }
 }

@@ -11,13 +11,13 @@ use crate::render::{Listener, listeners_by_line, listeners_in_line};
 use crate::text::{Bind, split};
 
 /// The bind options that name a file or directory (Configuration Manual, section 5.1).
-const FILES: [&str; 4] = ["crt", "crt-list", "ca-file", "crl-file"];
+const FILE_OPTIONS: [&str; 4] = ["crt", "crt-list", "ca-file", "crl-file"];
 
 /// The binds that HAProxy must start without: the reason for each, by 0-based line and address.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub struct Obstacles(BTreeMap<usize, BTreeMap<String, String>>);
+pub struct UnavailableBinds(BTreeMap<usize, BTreeMap<String, String>>);
 
-impl Obstacles {
+impl UnavailableBinds {
     /// Records the binds in `text` for which `check` returns a reason.
     pub fn add(&mut self, text: &str, check: impl Fn(&Listener) -> Option<String>) {
         let listeners_per_line = listeners_by_line(text);
@@ -27,7 +27,7 @@ impl Obstacles {
                 let single_bind = with_addresses(line, &[address]);
                 let listeners = listeners_in_line(&single_bind);
                 if let Some(reason) = listeners.iter().find_map(&check) {
-                    self.note(index, address, &reason);
+                    self.record(index, address, &reason);
                 }
             }
         }
@@ -35,7 +35,7 @@ impl Obstacles {
 
     /// Records the binds in `text` that depend on a missing file. `missing` returns the missing path, which is its
     /// argument or a file listed in it.
-    pub fn add_without_files(&mut self, text: &str, missing: impl Fn(&Path) -> Option<PathBuf>) {
+    pub fn add_missing_files(&mut self, text: &str, missing: impl Fn(&Path) -> Option<PathBuf>) {
         for (index, line) in text.lines().enumerate() {
             let bind_addresses = addresses(line);
             let words = if bind_addresses.is_empty() {
@@ -45,12 +45,12 @@ impl Obstacles {
             };
             let file_options = words
                 .windows(2)
-                .filter(|pair| FILES.contains(&pair[0].as_str()));
+                .filter(|pair| FILE_OPTIONS.contains(&pair[0].as_str()));
             let mut paths = file_options.map(|pair| Path::new(&pair[1]));
             if let Some(path) = paths.find_map(&missing) {
                 let reason = format!("{} does not exist", path.display());
                 for address in bind_addresses {
-                    self.note(index, address, &reason);
+                    self.record(index, address, &reason);
                 }
             }
         }
@@ -58,19 +58,19 @@ impl Obstacles {
 
     /// Records the binds in `text` that HAProxy reported in `output` when it rejected the file `config`. Returns
     /// whether any of them is new.
-    pub fn add_blamed(&mut self, text: &str, config: &Path, output: &str) -> bool {
+    pub fn add_from_alerts(&mut self, text: &str, config: &Path, output: &str) -> bool {
         let lines: Vec<_> = text.lines().collect();
         let mut has_new = false;
         for message in output.lines().filter(|line| line.starts_with("[ALERT]")) {
-            for (index, address) in blamed(message, config, &lines) {
-                has_new |= self.note(index, &address, reason(message));
+            for (index, address) in binds_in_alert(message, config, &lines) {
+                has_new |= self.record(index, &address, alert_reason(message));
             }
         }
         has_new
     }
 
     /// Records why `address` on `line` is unavailable. Returns whether the entry is new.
-    fn note(&mut self, line: usize, address: &str, reason: &str) -> bool {
+    fn record(&mut self, line: usize, address: &str, reason: &str) -> bool {
         let addresses = self.0.entry(line).or_default();
         let is_known = addresses.contains_key(address);
         if !is_known {
@@ -84,7 +84,7 @@ impl Obstacles {
     }
 
     /// Returns `text` without the unavailable binds, preserving line numbers.
-    pub fn leave_out(&self, text: &str) -> String {
+    pub fn remove_from(&self, text: &str) -> String {
         if self.is_empty() {
             return text.to_owned();
         }
@@ -107,7 +107,7 @@ impl Obstacles {
     }
 
     /// Returns a message for each bind, with its address and the reason.
-    pub fn words(&self) -> Vec<String> {
+    pub fn messages(&self) -> Vec<String> {
         let entries = self.0.values().flatten();
         entries.map(|(address, reason)| format!("bind {address}: {reason}"))
             .collect()
@@ -116,7 +116,7 @@ impl Obstacles {
 
 /// Returns the addresses of a `bind` line as written, or nothing for any other line.
 fn addresses(line: &str) -> Vec<&str> {
-    Bind::read(line).map_or_else(Vec::new, |bind| bind.addresses)
+    Bind::parse(line).map_or_else(Vec::new, |bind| bind.addresses)
 }
 
 /// Returns the `bind` line with its addresses replaced.
@@ -128,7 +128,7 @@ fn with_addresses(line: &str, replacements: &[&str]) -> String {
 ///
 /// With `[FILE:12]`, these are all addresses on that line, or only the one that the alert also gives in brackets.
 /// Before 2.6, alerts have no line number, and every bind that overlaps the bracketed address matches.
-fn blamed(message: &str, config: &Path, lines: &[&str]) -> Vec<(usize, String)> {
+fn binds_in_alert(message: &str, config: &Path, lines: &[&str]) -> Vec<(usize, String)> {
     let file_prefix = format!("[{}:", config.display());
     let number = message.split_once(&file_prefix).and_then(|(_, rest)| {
         let (number, _) = rest.split_once(']')?;
@@ -161,7 +161,7 @@ fn blamed(message: &str, config: &Path, lines: &[&str]) -> Vec<(usize, String)> 
 }
 
 /// Returns the error text of an alert, without its location.
-fn reason(message: &str) -> &str {
+fn alert_reason(message: &str) -> &str {
     let text = message.split_once(") : ").map_or(message, |(_, rest)| rest);
     let text = match text.split_once("cannot bind") {
         Some(_) => text.find("cannot bind").map_or(text, |start| &text[start..]),
@@ -176,10 +176,10 @@ mod tests {
 
     const TEXT: &str = "frontend f\n  bind :80\n  bind 192.0.2.7:81,127.0.0.1:82 ssl crt /x.pem # both\n  bind :443 ssl crt /run/y.pem\n";
 
-    fn blame(output: &str) -> Obstacles {
-        let mut binds = Obstacles::default();
-        assert!(binds.add_blamed(TEXT, Path::new("/etc/h.cfg"), output));
-        assert!(!binds.add_blamed(TEXT, Path::new("/etc/h.cfg"), output));
+    fn from_alerts(output: &str) -> UnavailableBinds {
+        let mut binds = UnavailableBinds::default();
+        assert!(binds.add_from_alerts(TEXT, Path::new("/etc/h.cfg"), output));
+        assert!(!binds.add_from_alerts(TEXT, Path::new("/etc/h.cfg"), output));
         binds
     }
 
@@ -188,55 +188,55 @@ mod tests {
         let output = "[NOTICE]   (7) : haproxy version is 2.6.12\n\
             [ALERT]    (7) : Binding [/etc/h.cfg:3] for frontend f: cannot bind socket (Cannot assign requested address) for [192.0.2.7:81]\n\
             [ALERT]    (7) : [haproxy.main()] Some protocols failed to start their listeners! Exiting.";
-        let binds = blame(output);
-        let remaining = binds.leave_out(TEXT);
+        let binds = from_alerts(output);
+        let remaining = binds.remove_from(TEXT);
         assert!(remaining.contains("  bind 127.0.0.1:82 ssl crt /x.pem # both\n"));
         assert_eq!(remaining.lines().count(), TEXT.lines().count());
         assert!(remaining.contains("bind :80\n") && remaining.contains("bind :443 "));
-        let messages = binds.words().join("\n");
+        let messages = binds.messages().join("\n");
         assert!(messages.contains("bind 192.0.2.7:81: cannot bind socket (Cannot assign"));
     }
 
     #[test]
     fn missing_certificate_removes_the_whole_line() {
-        let binds = blame(
+        let binds = from_alerts(
             "[ALERT]    (7) : config : parsing [/etc/h.cfg:4] : 'bind :443' in section 'frontend' : unable to stat SSL certificate from file '/run/y.pem' : No such file or directory.\n\
              [ALERT]    (7) : config : Error(s) found in configuration file : /etc/h.cfg",
         );
-        assert!(!binds.leave_out(TEXT).contains("443"));
-        let messages = binds.words().join("\n");
+        assert!(!binds.remove_from(TEXT).contains("443"));
+        let messages = binds.messages().join("\n");
         assert!(messages.starts_with("bind :443: unable to stat"), "{messages}");
     }
 
     #[test]
     fn alert_without_line_number_matches_by_address() {
-        let binds = blame(
+        let binds = from_alerts(
             "[ALERT] 350/101500 (7) : Starting frontend f: cannot bind socket (Address already in use) [0.0.0.0:80]",
         );
-        assert!(!binds.leave_out(TEXT).contains("bind :80"));
+        assert!(!binds.remove_from(TEXT).contains("bind :80"));
         assert_eq!(binds.0.len(), 1);
     }
 
     #[test]
     fn other_errors_remove_nothing() {
-        let mut binds = Obstacles::default();
+        let mut binds = UnavailableBinds::default();
         let output = "[ALERT]    (7) : config : parsing [/etc/h.cfg:1] : unknown keyword";
-        assert!(!binds.add_blamed(TEXT, Path::new("/etc/h.cfg"), output));
+        assert!(!binds.add_from_alerts(TEXT, Path::new("/etc/h.cfg"), output));
         assert!(binds.is_empty());
-        assert_eq!(binds.leave_out(TEXT), TEXT);
+        assert_eq!(binds.remove_from(TEXT), TEXT);
     }
 
     #[test]
     fn messages_give_address_and_reason() {
-        let mut binds = Obstacles::default();
+        let mut binds = UnavailableBinds::default();
         binds.add(TEXT, |listener| {
             (listener.port == 80).then(|| "port 80 is taken by nginx (process 812)".to_owned())
         });
-        binds.add_without_files(TEXT, |path| {
+        binds.add_missing_files(TEXT, |path| {
             (path == Path::new("/run/y.pem")).then(|| path.to_owned())
         });
         assert_eq!(
-            binds.words(),
+            binds.messages(),
             [
                 "bind :80: port 80 is taken by nginx (process 812)",
                 "bind :443: /run/y.pem does not exist"

@@ -49,7 +49,7 @@ pub struct TemplateError {
 }
 
 impl TemplateError {
-    pub fn plain(message: String) -> Self {
+    pub fn without_line(message: String) -> Self {
         Self {
             line: None,
             message,
@@ -70,21 +70,21 @@ impl Template {
     ///
     /// # Errors
     /// See [`Self::expand`].
-    pub fn expand_here(self) -> Result<String, TemplateError> {
+    pub fn expand_in_process(self) -> Result<String, TemplateError> {
         let mut environment = Environment::new();
         environment.set_undefined_behavior(UndefinedBehavior::Strict);
         environment.set_auto_escape_callback(|_| minijinja::AutoEscape::None);
-        environment.set_syntax(block_lines_vanish()?);
+        environment.set_syntax(syntax_config()?);
         environment.set_fuel(Some(MAX_STEPS));
-        environment.add_filter("quote", quoted);
+        environment.add_filter("quote", quote_filter);
         if let Some(files) = self.certificates {
             environment.add_function("certificate", move |name: &str| files.resolve(name));
         }
         let template = environment.template_from_named_str("template", &self.source)?;
-        let mut output = Bounded(Vec::new());
+        let mut output = BoundedOutput(Vec::new());
         template.render_captured_to(Value::from(Serde(self.variables)), &mut output)?;
         String::from_utf8(output.0)
-            .map_err(|_| TemplateError::plain("template output is not UTF-8".to_owned()))
+            .map_err(|_| TemplateError::without_line("template output is not UTF-8".to_owned()))
     }
 }
 
@@ -107,7 +107,7 @@ impl CertificateFiles {
 }
 
 /// Returns a syntax in which a line with only a block tag produces no output, as is usual for configuration templates.
-fn block_lines_vanish() -> Result<SyntaxConfig, Error> {
+fn syntax_config() -> Result<SyntaxConfig, Error> {
     SyntaxConfig::builder()
         .trim_blocks(true)
         .lstrip_blocks(true)
@@ -115,7 +115,7 @@ fn block_lines_vanish() -> Result<SyntaxConfig, Error> {
         .build()
 }
 
-fn quoted(value: &Value) -> Result<String, Error> {
+fn quote_filter(value: &Value) -> Result<String, Error> {
     quote_word(&value.to_string()).ok_or_else(|| {
         let message = format!(
             "{value:?} contains a control character, which is not allowed in an HAProxy configuration"
@@ -146,9 +146,9 @@ impl From<Error> for TemplateError {
 }
 
 /// A buffer that fails writes beyond [`MAX_OUTPUT`].
-struct Bounded(Vec<u8>);
+struct BoundedOutput(Vec<u8>);
 
-impl io::Write for Bounded {
+impl io::Write for BoundedOutput {
     fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
         if self.0.len() + bytes.len() > MAX_OUTPUT {
             return Err(io::ErrorKind::FileTooLarge.into());

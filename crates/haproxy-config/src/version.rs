@@ -3,7 +3,7 @@
 use std::fmt;
 use std::str::FromStr;
 
-use hafleet_model::TextError;
+use hafleet_model::ParseValueError;
 
 hafleet_model::serde_as_text!(Version);
 
@@ -40,11 +40,11 @@ impl fmt::Display for Version {
 }
 
 impl FromStr for Version {
-    type Err = TextError;
+    type Err = ParseValueError;
 
     /// Parses a version as `haproxy -v` and `show info` print it, such as `2.6.12-1+deb12u4`.
-    fn from_str(text: &str) -> Result<Self, TextError> {
-        let invalid = || TextError::new(text, "is not an HAProxy version");
+    fn from_str(text: &str) -> Result<Self, ParseValueError> {
+        let invalid = || ParseValueError::new(text, "is not an HAProxy version");
         let upstream = text.split(['-', '+', '~']).next().unwrap_or_default();
         let mut numbers = upstream.split('.').map(str::parse::<u16>);
         let mut next = || numbers.next().transpose().map_err(|_| invalid());

@@ -7,7 +7,7 @@ use crate::{plain_words, sections};
 
 /// Options that restrict a socket to one interface or network namespace, so that its address alone does not identify
 /// it.
-const ELSEWHERE: [&str; 2] = ["interface", "namespace"];
+const SCOPING_OPTIONS: [&str; 2] = ["interface", "namespace"];
 
 /// A parsed `bind` line.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -20,7 +20,7 @@ pub struct Bind<'t> {
 
 impl<'t> Bind<'t> {
     /// Parses `line`, or returns `None` if it is not a `bind` line.
-    pub fn read(line: &'t str) -> Option<Self> {
+    pub fn parse(line: &'t str) -> Option<Self> {
         match plain_words(line).as_slice() {
             ["bind", addresses, options @ ..] => Some(Self {
                 addresses: addresses.split(',').collect(),
@@ -31,7 +31,7 @@ impl<'t> Bind<'t> {
     }
 
     /// Returns whether the line has any of `options`.
-    pub fn has(&self, options: &[&str]) -> bool {
+    pub fn has_any_option(&self, options: &[&str]) -> bool {
         self.options.iter().any(|option| options.contains(option))
     }
 }
@@ -53,7 +53,7 @@ impl RawBind<'_> {
     /// means the wildcard address.
     ///
     /// A specific address does not overlap with the wildcard, because the kernel prefers the more specific socket.
-    pub fn divides(&self, address: Option<IpAddr>, port: u16) -> bool {
+    pub fn overlaps(&self, address: Option<IpAddr>, port: u16) -> bool {
         let is_same_address = match address {
             None => self.address.is_some_and(|bound| bound.is_unspecified()),
             Some(_) => self.address == address,
@@ -79,10 +79,10 @@ pub fn raw_binds(text: &str) -> Vec<RawBind<'_>> {
                     .for_each(|bind: &mut RawBind<'_>| bind.address = None),
                 _ => {}
             }
-            let Some(bind) = Bind::read(line) else {
+            let Some(bind) = Bind::parse(line) else {
                 continue;
             };
-            let is_unconditional = if_depth == 0 && !bind.has(&ELSEWHERE);
+            let is_unconditional = if_depth == 0 && !bind.has_any_option(&SCOPING_OPTIONS);
             binds.extend(bind.addresses.iter().filter_map(|text| {
                 let (host, port) = text.rsplit_once(':')?;
                 let (first, last) = port.split_once('-').unwrap_or((port, port));
@@ -90,7 +90,7 @@ pub fn raw_binds(text: &str) -> Vec<RawBind<'_>> {
                     section: name,
                     line: line.trim(),
                     ports: first.parse().ok()?..=last.parse().ok()?,
-                    address: address(host).filter(|_| is_unconditional),
+                    address: parse_ip_address(host).filter(|_| is_unconditional),
                 })
             }));
         }
@@ -99,14 +99,14 @@ pub fn raw_binds(text: &str) -> Vec<RawBind<'_>> {
 }
 
 /// Parses a TCP address and port, such as `ipv4@192.0.2.1:80`. A wildcard yields the unspecified address.
-pub fn place(text: &str) -> Option<(IpAddr, u16)> {
+pub fn parse_socket_address(text: &str) -> Option<(IpAddr, u16)> {
     let (host, port) = text.rsplit_once(':')?;
     let port = port.parse().ok().filter(|port| *port > 0)?;
-    Some((address(host)?, port))
+    Some((parse_ip_address(host)?, port))
 }
 
 /// Parses the host part of an address as HAProxy does. Returns `None` for a host name.
-pub fn address(host: &str) -> Option<IpAddr> {
+pub fn parse_ip_address(host: &str) -> Option<IpAddr> {
     let prefixes = ["ipv4@", "ipv6@", "tcp@", "tcp4@", "tcp6@"];
     let stripped = prefixes.iter().find_map(|prefix| host.strip_prefix(prefix));
     match stripped.unwrap_or(host) {
@@ -120,10 +120,10 @@ pub fn address(host: &str) -> Option<IpAddr> {
 mod tests {
     use super::*;
 
-    fn divided(text: &str, address: &str, port: u16) -> bool {
+    fn has_overlap(text: &str, address: &str, port: u16) -> bool {
         let address = (address != "*").then(|| address.parse().unwrap());
         let binds = raw_binds(text);
-        binds.iter().any(|bind| bind.divides(address, port))
+        binds.iter().any(|bind| bind.overlaps(address, port))
     }
 
     #[test]
@@ -137,9 +137,9 @@ mod tests {
             "bind [::]:80",
             "bind ipv4@:80",
         ] {
-            assert!(divided(line, "*", 80), "{line}");
-            assert!(!divided(line, "*", 82), "{line}");
-            assert!(!divided(line, "192.0.2.1", 80), "{line}");
+            assert!(has_overlap(line, "*", 80), "{line}");
+            assert!(!has_overlap(line, "*", 82), "{line}");
+            assert!(!has_overlap(line, "192.0.2.1", 80), "{line}");
         }
         for line in [
             "# bind :80",
@@ -151,10 +151,10 @@ mod tests {
             ".if feature(X)\nbind :80\n.endif",
             "frontend old\nbind :80\ndisabled",
         ] {
-            assert!(!divided(line, "*", 80), "{line}");
+            assert!(!has_overlap(line, "*", 80), "{line}");
         }
-        assert!(divided("bind 192.0.2.1:80", "192.0.2.1", 80));
-        assert!(divided(
+        assert!(has_overlap("bind 192.0.2.1:80", "192.0.2.1", 80));
+        assert!(has_overlap(
             "frontend old\nbind :80\nfrontend off\ndisabled",
             "*",
             80

@@ -2,7 +2,7 @@
 
 use std::ops::Range;
 
-use super::words;
+use super::tokenizer;
 
 /// A reference to a file, which may be a whole word or part of one.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -41,7 +41,7 @@ pub enum FileKind {
 
 impl FileKind {
     /// Returns whether a spec may include files of this kind, which is the case for kinds without secrets.
-    pub fn is_for_spec(self) -> bool {
+    pub fn is_allowed_in_spec(self) -> bool {
         matches!(self, Authority | FormatPage | List | Lua | Map | Page)
     }
 }
@@ -49,7 +49,7 @@ impl FileKind {
 use FileKind::{Authority, Certificate, CertificateList, FormatPage, List, Lua, Map, Other, Page};
 
 /// Keywords with a file argument, and the index of that argument in the line.
-const LINES: [(&str, usize, FileKind); 9] = [
+const FILE_KEYWORDS: [(&str, usize, FileKind); 9] = [
     ("51degrees-data-file", 1, Other),
     ("deviceatlas-json-file", 1, Other),
     ("errorfile", 2, Page),
@@ -62,7 +62,7 @@ const LINES: [(&str, usize, FileKind); 9] = [
 ];
 
 /// Keywords whose options can refer to files, and the index of the first option in the line.
-const LINES_WITH_OPTIONS: [(&str, usize); 8] = [
+const KEYWORDS_WITH_OPTIONS: [(&str, usize); 8] = [
     ("bind", 2),
     ("default-bind", 1),
     ("default-server", 1),
@@ -74,7 +74,7 @@ const LINES_WITH_OPTIONS: [(&str, usize); 8] = [
 ];
 
 /// The options of those keywords whose value is a file.
-const OPTIONS: [(&str, FileKind); 12] = [
+const FILE_OPTIONS: [(&str, FileKind); 12] = [
     ("ca-file", Authority),
     ("ca-sign-file", Certificate),
     ("ca-verify-file", Authority),
@@ -95,7 +95,7 @@ const OPTIONS: [(&str, FileKind); 12] = [
 pub fn named_files(text: &str) -> Vec<NamedFile<'_>> {
     let mut files = Vec::new();
     for (index, line) in text.lines().enumerate() {
-        let words: Vec<_> = words::standing(line).collect();
+        let words: Vec<_> = tokenizer::raw_words(line).collect();
         let line_start = files.len();
         let mut emit = |kind, word: &'_ str| {
             // Every word is a subslice of `text`, so its address gives its offset.
@@ -109,10 +109,10 @@ pub fn named_files(text: &str) -> Vec<NamedFile<'_>> {
                 kind,
             });
         };
-        by_keywords(&words, &mut emit);
-        by_patterns(&words, &mut emit);
+        scan_keywords(&words, &mut emit);
+        scan_acls(&words, &mut emit);
         for word in &words {
-            by_arguments(word, &mut emit);
+            scan_arguments(word, &mut emit);
         }
         if let Some(line_files) = files.get_mut(line_start..) {
             line_files.sort_by_key(|file| file.range.start);
@@ -122,7 +122,7 @@ pub fn named_files(text: &str) -> Vec<NamedFile<'_>> {
 }
 
 /// Strips quotes and prefixes from `word`, and emits it unless it is a virtual name.
-fn add<'t>(kind: FileKind, word: &'t str, emit: &mut impl FnMut(FileKind, &'t str)) {
+fn emit_file<'t>(kind: FileKind, word: &'t str, emit: &mut impl FnMut(FileKind, &'t str)) {
     let is_quoting = |c: char| "\"'\\".contains(c);
     let word = word.trim().trim_matches(is_quoting);
     let name = match word.split_once('@') {
@@ -136,22 +136,22 @@ fn add<'t>(kind: FileKind, word: &'t str, emit: &mut impl FnMut(FileKind, &'t st
 }
 
 /// Finds files that are the argument of a keyword or option.
-fn by_keywords<'t>(words: &[&'t str], emit: &mut impl FnMut(FileKind, &'t str)) {
-    let Some(first) = words.first().map(|word| words::without_quotes(word)) else {
+fn scan_keywords<'t>(words: &[&'t str], emit: &mut impl FnMut(FileKind, &'t str)) {
+    let Some(first) = words.first().map(|word| tokenizer::strip_redundant_quotes(word)) else {
         return;
     };
-    if let Some((_, index, kind)) = LINES.iter().find(|(keyword, ..)| *keyword == first) {
+    if let Some((_, index, kind)) = FILE_KEYWORDS.iter().find(|(keyword, ..)| *keyword == first) {
         if let Some(word) = words.get(*index) {
-            add(*kind, word, emit);
+            emit_file(*kind, word, emit);
         }
-    } else if let Some((_, options_start)) = LINES_WITH_OPTIONS.iter().find(|(keyword, _)| *keyword == first) {
+    } else if let Some((_, options_start)) = KEYWORDS_WITH_OPTIONS.iter().find(|(keyword, _)| *keyword == first) {
         let mut rest = words.iter().skip(*options_start);
         while let Some(option) = rest.next() {
-            let file = OPTIONS.iter().find(|(name, _)| name == option);
+            let file = FILE_OPTIONS.iter().find(|(name, _)| name == option);
             if let Some((_, kind)) = file
                 && let Some(word) = rest.next()
             {
-                add(*kind, word, emit);
+                emit_file(*kind, word, emit);
             }
         }
     } else {
@@ -165,12 +165,12 @@ fn by_keywords<'t>(words: &[&'t str], emit: &mut impl FnMut(FileKind, &'t str)) 
             }
             _ => return,
         };
-        of_answer(words.iter().skip(arguments_start), emit);
+        scan_reply(words.iter().skip(arguments_start), emit);
     }
 }
 
 /// Finds the file of a response that HAProxy generates itself.
-fn of_answer<'a, 't: 'a>(
+fn scan_reply<'a, 't: 'a>(
     mut words: impl Iterator<Item = &'a &'t str>,
     emit: &mut impl FnMut(FileKind, &'t str),
 ) {
@@ -180,7 +180,7 @@ fn of_answer<'a, 't: 'a>(
             "errorfile" | "file" | "lf-file" => {
                 if let Some(file) = words.next() {
                     let kind = if *word == "lf-file" { FormatPage } else { Page };
-                    add(kind, file, emit);
+                    emit_file(kind, file, emit);
                 }
             }
             // Skip the value, which could look like a keyword.
@@ -194,7 +194,7 @@ fn of_answer<'a, 't: 'a>(
 }
 
 /// Finds the pattern files of named and anonymous ACLs (Configuration Manual, section 7.1, "ACL basics").
-fn by_patterns<'t>(words: &[&'t str], emit: &mut impl FnMut(FileKind, &'t str)) {
+fn scan_acls<'t>(words: &[&'t str], emit: &mut impl FnMut(FileKind, &'t str)) {
     let is_acl = words.first() == Some(&"acl");
     let mut rest = words.iter().skip(if is_acl { 3 } else { 0 }).peekable();
     // Whether the next word is in the flag list that follows a sample fetch.
@@ -209,7 +209,7 @@ fn by_patterns<'t>(words: &[&'t str], emit: &mut impl FnMut(FileKind, &'t str)) 
             "-M" if in_flags => kind = Map,
             "-f" if in_flags => {
                 if let Some(file) = rest.next() {
-                    add(kind, file, emit);
+                    emit_file(kind, file, emit);
                 }
             }
             "-m" | "-u" if in_flags => drop(rest.next()),
@@ -220,7 +220,7 @@ fn by_patterns<'t>(words: &[&'t str], emit: &mut impl FnMut(FileKind, &'t str)) 
 }
 
 /// Finds the files of converters and actions in `word`, such as `map_dom(/etc/haproxy/hosts.map,none)`.
-fn by_arguments<'t>(word: &'t str, emit: &mut impl FnMut(FileKind, &'t str)) {
+fn scan_arguments<'t>(word: &'t str, emit: &mut impl FnMut(FileKind, &'t str)) {
     let is_name = |c: char| c.is_ascii_alphanumeric() || "_-.".contains(c);
     for (open, _) in word.match_indices('(') {
         let (before, after) = word.split_at(open);
@@ -238,7 +238,7 @@ fn by_arguments<'t>(word: &'t str, emit: &mut impl FnMut(FileKind, &'t str)) {
             _ => continue,
         };
         if let Some(argument) = argument {
-            add(kind, argument, emit);
+            emit_file(kind, argument, emit);
         }
     }
 }

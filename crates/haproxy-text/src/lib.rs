@@ -11,19 +11,19 @@ mod files;
 mod names;
 mod quote;
 mod server;
-mod words;
+mod tokenizer;
 
 use std::collections::BTreeMap;
 
-pub use bind::{Bind, RawBind, address, place, raw_binds};
+pub use bind::{Bind, RawBind, parse_ip_address, parse_socket_address, raw_binds};
 pub use files::{FileKind, NamedFile, named_files};
 pub use names::{is_host_name, is_name};
-pub use quote::{format_literal, quote_word};
+pub use quote::{escape_log_format, quote_word};
 pub use server::Server;
-pub use words::{split, without_blanks, without_comment};
+pub use tokenizer::{split, normalize_whitespace, without_comment};
 
 /// The keywords that start a section (Configuration Manual, table of contents, and the list in HAProxy 3.x).
-const SECTIONS: [&str; 21] = [
+const SECTION_KEYWORDS: [&str; 21] = [
     "acme",
     "backend",
     "cache",
@@ -47,8 +47,8 @@ const SECTIONS: [&str; 21] = [
     "userlist",
 ];
 
-pub fn begins_section(word: &str) -> bool {
-    SECTIONS.contains(&word)
+pub fn is_section_keyword(word: &str) -> bool {
+    SECTION_KEYWORDS.contains(&word)
 }
 
 /// A section of a configuration, or the preamble before the first section.
@@ -93,9 +93,9 @@ pub fn sections(text: &str) -> Vec<Section<'_>> {
         lines: Vec::new(),
     }];
     for (index, line) in text.lines().enumerate() {
-        let first = words::standing(line).next().unwrap_or_default();
+        let first = tokenizer::raw_words(line).next().unwrap_or_default();
         match sections.last_mut() {
-            Some(section) if !begins_section(words::without_quotes(first)) => {
+            Some(section) if !is_section_keyword(tokenizer::strip_redundant_quotes(first)) => {
                 section.lines.push((index, line));
             }
             _ => sections.push(Section {
@@ -110,7 +110,7 @@ pub fn sections(text: &str) -> Vec<Section<'_>> {
 
 /// Returns the words of `text` that can affect the proxy `name`: those of its own sections and of all non-proxy
 /// sections, without comments.
-pub fn about<'t>(text: &'t str, name: &str) -> Vec<&'t str> {
+pub fn words_affecting_proxy<'t>(text: &'t str, name: &str) -> Vec<&'t str> {
     let is_relevant = |section: &Section<'_>| {
         let is_proxy = ["backend", "frontend", "listen"].contains(&section.kind());
         !is_proxy || section.name() == Some(name)
@@ -127,7 +127,7 @@ pub fn about<'t>(text: &'t str, name: &str) -> Vec<&'t str> {
 /// Splits a line into words, dropping its comment. Redundant quotes around a word are removed; all other quotes and
 /// escapes are kept.
 pub fn plain_words(line: &str) -> Vec<&str> {
-    words::standing(line).map(words::without_quotes).collect()
+    tokenizer::raw_words(line).map(tokenizer::strip_redundant_quotes).collect()
 }
 
 /// Tracks the settings `T` that proxies inherit, from the `defaults` section that they name or else the preceding one
@@ -135,34 +135,34 @@ pub fn plain_words(line: &str) -> Vec<&str> {
 #[derive(Debug)]
 pub struct Inheritance<'t, T> {
     named: BTreeMap<&'t str, T>,
-    newest: T,
+    latest: T,
 }
 
 impl<T: Default> Default for Inheritance<'_, T> {
     fn default() -> Self {
         Self {
             named: BTreeMap::new(),
-            newest: T::default(),
+            latest: T::default(),
         }
     }
 }
 
 impl<'t, T: Clone + Default> Inheritance<'t, T> {
     /// Returns the settings that `section` inherits.
-    pub fn of(&self, section: &Section<'_>) -> T {
+    pub fn inherited_by(&self, section: &Section<'_>) -> T {
         match section.parent() {
             Some(parent) => self.named.get(parent).cloned().unwrap_or_default(),
             None if section.kind() == "defaults" => T::default(),
-            None => self.newest.clone(),
+            None => self.latest.clone(),
         }
     }
 
     /// Records the `settings` of a `defaults` section for later sections. Ignores other kinds of section.
-    pub fn note(&mut self, section: &Section<'t>, settings: &T) {
+    pub fn record(&mut self, section: &Section<'t>, settings: &T) {
         if section.kind() != "defaults" {
             return;
         }
-        self.newest = settings.clone();
+        self.latest = settings.clone();
         if let Some(name) = section.name() {
             self.named.insert(name, settings.clone());
         }
@@ -177,9 +177,9 @@ mod tests {
     fn proxy_is_unaffected_by_other_proxies() {
         let text = "global\n maxconn 5\nbackend a\n server s :1 # one\nbackend b\n server s :2\n";
         let other = text.replace(":2", ":3 # two");
-        assert_eq!(about(text, "a"), about(&other, "a"));
-        assert_ne!(about(text, "b"), about(&other, "b"));
-        assert_ne!(about(text, "a"), about(&text.replace('5', "6"), "a"));
+        assert_eq!(words_affecting_proxy(text, "a"), words_affecting_proxy(&other, "a"));
+        assert_ne!(words_affecting_proxy(text, "b"), words_affecting_proxy(&other, "b"));
+        assert_ne!(words_affecting_proxy(text, "a"), words_affecting_proxy(&text.replace('5', "6"), "a"));
     }
 
     #[test]
@@ -189,9 +189,9 @@ mod tests {
         let mut inheritance = Inheritance::default();
         let mut actual = Vec::new();
         for section in &sections {
-            let mut settings: String = inheritance.of(section);
+            let mut settings: String = inheritance.inherited_by(section);
             settings.extend(section.lines.iter().map(|(_, line)| line.trim()));
-            inheritance.note(section, &settings);
+            inheritance.record(section, &settings);
             actual.push((section.kind(), section.name(), section.parent(), settings));
         }
         let expected = [

@@ -10,13 +10,13 @@ fn is_plain(c: char) -> bool {
 }
 
 /// Returns whether `c` cannot be quoted. HAProxy's parser is line-based and its strings are NUL-terminated.
-fn is_unspeakable(c: char) -> bool {
+fn is_unquotable(c: char) -> bool {
     c.is_control()
 }
 
 /// Quotes `value` as exactly one word. Returns `None` if it contains a control character.
 pub fn quote_word(value: &str) -> Option<String> {
-    if value.chars().any(is_unspeakable) {
+    if value.chars().any(is_unquotable) {
         return None;
     }
     if !value.is_empty() && value.chars().all(is_plain) {
@@ -27,7 +27,7 @@ pub fn quote_word(value: &str) -> Option<String> {
 
 /// Escapes `value` as literal text in a log-format string, where `%` starts a variable (Configuration Manual, section
 /// 8.2.4, "Custom log format").
-pub fn format_literal(value: &str) -> String {
+pub fn escape_log_format(value: &str) -> String {
     value.replace('%', "%%")
 }
 

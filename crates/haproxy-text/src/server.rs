@@ -8,22 +8,22 @@ pub struct Server<'t> {
     pub address: &'t str,
     /// The options that the Runtime API's `add server` also accepts, with their values. Includes the health check
     /// options that HAProxy infers from them.
-    pub known: Vec<(&'t str, Option<&'t str>)>,
+    pub dynamic_options: Vec<(&'t str, Option<&'t str>)>,
     /// All remaining words.
-    pub others: Vec<&'t str>,
+    pub other_words: Vec<&'t str>,
 }
 
 impl<'t> Server<'t> {
     /// Parses the `words` after `server`, preceded by the `default-server` options in `defaults`. Returns `None` if the
     /// address is missing.
-    pub fn read(defaults: &[&'t str], words: &[&'t str]) -> Option<Self> {
+    pub fn parse(defaults: &[&'t str], words: &[&'t str]) -> Option<Self> {
         let &[name, address, ref own_options @ ..] = words else {
             return None;
         };
         let (mut dynamic_options, mut other_words) = (Vec::new(), Vec::new());
         let mut words = defaults.iter().chain(own_options).copied();
         while let Some(word) = words.next() {
-            match values_behind(word) {
+            match value_count(word) {
                 Some(0) => dynamic_options.push((word, None)),
                 Some(_) => dynamic_options.push((word, Some(words.next().unwrap_or_default()))),
                 None => other_words.push(word),
@@ -39,14 +39,14 @@ impl<'t> Server<'t> {
         Some(Self {
             name,
             address,
-            known: dynamic_options,
-            others: other_words,
+            dynamic_options,
+            other_words,
         })
     }
 }
 
 /// The server options that `add server` accepts, and the number of values that each takes.
-const OPTIONS: [(&str, usize); 45] = [
+const DYNAMIC_OPTIONS: [(&str, usize); 45] = [
     ("backup", 0),
     ("ca-file", 1),
     ("check", 0),
@@ -95,7 +95,7 @@ const OPTIONS: [(&str, usize); 45] = [
 ];
 
 /// Returns the number of values that the option `word` takes, or `None` if `add server` does not accept it.
-fn values_behind(word: &str) -> Option<usize> {
-    let (_, values) = OPTIONS.iter().find(|(option, _)| *option == word)?;
+fn value_count(word: &str) -> Option<usize> {
+    let (_, values) = DYNAMIC_OPTIONS.iter().find(|(option, _)| *option == word)?;
     Some(*values)
 }

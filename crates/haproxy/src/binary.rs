@@ -9,10 +9,10 @@ use hafleet_haproxy_config::version::IDLE_CLOSE;
 pub use hafleet_haproxy_config::version::Version;
 use tokio::process::Command;
 
-use crate::files::Stamp;
+use crate::files::FileFingerprint;
 
 /// The timeout for `haproxy -v` and for option probes.
-const DEADLINE: Duration = Duration::from_secs(10);
+const PROBE_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// No usable HAProxy binary is available. The error persists until an operator installs or configures one.
 #[derive(Debug, thiserror::Error)]
@@ -31,8 +31,8 @@ pub enum BinaryError {
         source: std::io::Error,
     },
     /// `haproxy -v` timed out.
-    #[error("{} -v timed out after {} s", path.display(), DEADLINE.as_secs())]
-    Hangs {
+    #[error("{} -v timed out after {} s", path.display(), PROBE_TIMEOUT.as_secs())]
+    TimedOut {
         path: PathBuf,
     },
     /// The binary is some other program.
@@ -67,7 +67,7 @@ impl Binary {
     /// Fails if the binary is missing, too old or not HAProxy.
     pub async fn find(configured: Option<&Path>) -> Result<Self, BinaryError> {
         let candidates =
-            configured.map_or_else(|| in_path("haproxy"), |path| vec![path.to_owned()]);
+            configured.map_or_else(|| search_paths("haproxy"), |path| vec![path.to_owned()]);
         let existing = candidates.iter().find(|path| path.is_file());
         let Some(path) = existing else {
             let names = candidates.iter().map(|path| path.display().to_string());
@@ -75,7 +75,7 @@ impl Binary {
                 looked_for: names.collect::<Vec<_>>().join(", "),
             });
         };
-        let version = version_of(path).await?;
+        let version = detect_version(path).await?;
         if version < Version::OLDEST {
             return Err(BinaryError::TooOld {
                 path: path.clone(),
@@ -83,7 +83,7 @@ impl Binary {
             });
         }
         Ok(Self {
-            has_idle_close: version >= WITH_ALL_OPTIONS || knows(path, IDLE_CLOSE).await,
+            has_idle_close: version >= MIN_VERSION_WITH_ALL_OPTIONS || supports_option(path, IDLE_CLOSE).await,
             path: path.clone(),
             version,
         })
@@ -91,11 +91,11 @@ impl Binary {
 }
 
 /// The first version from which every release supports all options that hafleet renders.
-const WITH_ALL_OPTIONS: Version = Version::new(2, 6, 0);
+const MIN_VERSION_WITH_ALL_OPTIONS: Version = Version::new(2, 6, 0);
 
 /// Checks whether the binary at `path` accepts `option` in a `defaults` section. Returns `true` if the probe cannot be
 /// run.
-async fn knows(path: &Path, option: &str) -> bool {
+async fn supports_option(path: &Path, option: &str) -> bool {
     let Ok(mut file) = tempfile::NamedTempFile::new() else {
         return true;
     };
@@ -105,14 +105,14 @@ async fn knows(path: &Path, option: &str) -> bool {
     let mut check = Command::new(path);
     check.arg("-c").arg("-f").arg(file.path());
     let output = check.stdin(Stdio::null()).kill_on_drop(true).output();
-    match tokio::time::timeout(DEADLINE, output).await {
+    match tokio::time::timeout(PROBE_TIMEOUT, output).await {
         Ok(Ok(output)) => !String::from_utf8_lossy(&output.stderr).contains("unknown option"),
         _ => true,
     }
 }
 
 /// Returns the candidate paths of the program `name`, in search order.
-pub(crate) fn in_path(name: &str) -> Vec<PathBuf> {
+pub(crate) fn search_paths(name: &str) -> Vec<PathBuf> {
     let path = std::env::var_os("PATH").unwrap_or_default();
     let sbin_dirs = ["/usr/sbin", "/usr/local/sbin", "/sbin"].map(PathBuf::from);
     let mut candidates: Vec<PathBuf> = Vec::new();
@@ -127,24 +127,24 @@ pub(crate) fn in_path(name: &str) -> Vec<PathBuf> {
 
 /// A cache of the installed binary's version, which can differ from that of the running process.
 #[derive(Debug, Default)]
-pub(crate) struct Installed(Option<(Stamp, String)>);
+pub(crate) struct InstalledVersion(Option<(FileFingerprint, String)>);
 
-impl Installed {
+impl InstalledVersion {
     /// Returns the full version of the binary at `path`, such as `2.6.12-1+deb12u4`, or `None` if it reports none. The
     /// binary is run again only if its file has changed.
     pub(crate) async fn version(&mut self, path: &Path) -> Option<String> {
-        let fingerprint = Stamp::of(&path.metadata().ok()?);
+        let fingerprint = FileFingerprint::from_metadata(&path.metadata().ok()?);
         if self.0.as_ref().is_none_or(|(cached, _)| *cached != fingerprint) {
-            let output = answer_of(path).await.ok()?;
-            self.0 = Some((fingerprint, version_in(&output)?.to_owned()));
+            let output = version_output(path).await.ok()?;
+            self.0 = Some((fingerprint, extract_version(&output)?.to_owned()));
         }
         self.0.as_ref().map(|(_, version)| version.clone())
     }
 }
 
-async fn version_of(path: &Path) -> Result<Version, BinaryError> {
-    let text = answer_of(path).await?;
-    let version = version_in(&text).and_then(|word| word.parse().ok());
+async fn detect_version(path: &Path) -> Result<Version, BinaryError> {
+    let text = version_output(path).await?;
+    let version = extract_version(&text).and_then(|word| word.parse().ok());
     version.ok_or_else(|| BinaryError::NotHaproxy {
         path: path.to_owned(),
         answer: text.chars().take(100).collect(),
@@ -152,15 +152,15 @@ async fn version_of(path: &Path) -> Result<Version, BinaryError> {
 }
 
 /// Runs the binary with `-v` and returns its standard output.
-async fn answer_of(path: &Path) -> Result<String, BinaryError> {
+async fn version_output(path: &Path) -> Result<String, BinaryError> {
     let output = Command::new(path)
         .arg("-v")
         .stdin(Stdio::null())
         .kill_on_drop(true)
         .output();
-    let output = tokio::time::timeout(DEADLINE, output)
+    let output = tokio::time::timeout(PROBE_TIMEOUT, output)
         .await
-        .map_err(|_| BinaryError::Hangs {
+        .map_err(|_| BinaryError::TimedOut {
             path: path.to_owned(),
         })?
         .map_err(|source| BinaryError::Unusable {
@@ -172,7 +172,7 @@ async fn answer_of(path: &Path) -> Result<String, BinaryError> {
 
 /// Extracts the version from `HAProxy version 2.6.12-1+deb12u4 2026/10/17 - https://haproxy.org/`. Versions before 2.4
 /// print `HA-Proxy` instead.
-fn version_in(text: &str) -> Option<&str> {
+fn extract_version(text: &str) -> Option<&str> {
     let mut words = text.lines().next()?.split_whitespace();
     let is_haproxy = matches!(words.next(), Some("HAProxy" | "HA-Proxy"));
     if !is_haproxy || words.next() != Some("version") {
@@ -197,11 +197,11 @@ mod tests {
             ("HAProxy version 2.8.3~bpo11+1 2024/01/01", "2.8.3"),
         ];
         for (output, version) in cases {
-            let parsed: Version = version_in(output).unwrap().parse().unwrap();
+            let parsed: Version = extract_version(output).unwrap().parse().unwrap();
             assert_eq!(parsed.to_string(), version);
         }
         for output in ["", "nginx version: 1.2", "HAProxy version"] {
-            assert_eq!(version_in(output), None, "{output}");
+            assert_eq!(extract_version(output), None, "{output}");
         }
     }
 

@@ -6,7 +6,7 @@ use std::io;
 use std::os::unix::fs::MetadataExt as _;
 use std::path::{Path, PathBuf};
 
-use hafleet_kit::file::{self, Unsynced};
+use hafleet_kit::file::{self, UnsyncedFile};
 use parking_lot::Mutex;
 use rustix::fs::FlockOperation;
 use serde::{Deserialize, Serialize};
@@ -21,7 +21,7 @@ const GENERATION_DIGITS: usize = 8;
 
 /// The name prefixes of temporary files and directories: candidates for validation, and files that are being written
 /// ([`write`]).
-const UNFINISHED: [&str; 2] = ["candidate-", ".tmp"];
+const TEMPORARY_PREFIXES: [&str; 2] = ["candidate-", ".tmp"];
 
 /// A failure to access a file or to use a directory.
 #[derive(Debug, thiserror::Error)]
@@ -95,13 +95,13 @@ pub fn is_in_use(dir: &Path) -> bool {
 impl Files {
     /// Creates and locks the directories, resolving symbolic links in their paths.
     pub(crate) fn open(dir: &Path, runtime_dir: &Path) -> Result<Self, FileError> {
-        Self::hold(dir, runtime_dir, false)
+        Self::acquire(dir, runtime_dir, false)
     }
 
     /// Creates and locks the directories. With `keep_symlinks`, the paths are not canonicalized, because a
     /// containerized HAProxy sees the directories under their configured names and not under the link targets on the
     /// host.
-    pub(crate) fn hold(
+    pub(crate) fn acquire(
         dir: &Path,
         runtime_dir: &Path,
         keep_symlinks: bool,
@@ -130,8 +130,8 @@ impl Files {
             blocks: Mutex::default(),
             _lock: lock,
         };
-        files.sweep_unfinished();
-        files.clear_state()?;
+        files.remove_temporary_files();
+        files.clear_server_state()?;
         Ok(files)
     }
 
@@ -155,12 +155,12 @@ impl Files {
     }
 
     /// Returns the path of the applied state.
-    pub(crate) fn applied(&self) -> PathBuf {
+    pub(crate) fn applied_state_path(&self) -> PathBuf {
         self.dir.join("applied.json")
     }
 
     /// Returns the path of the marker file that lists the firewalls that may contain handover rules.
-    pub(crate) fn firewall_mark(&self) -> PathBuf {
+    pub(crate) fn firewall_marker(&self) -> PathBuf {
         self.dir.join("drop-syn")
     }
 
@@ -202,8 +202,8 @@ impl Files {
 
     /// Replaces the configuration with `text` and keeps a backup for [`Self::restore_config`].
     pub(crate) fn replace_config(&self, text: &str) -> Result<(), FileError> {
-        keep(&self.config(), &self.previous())?;
-        self.put_config(text)
+        back_up(&self.config(), &self.previous())?;
+        self.overwrite_config(text)
     }
 
     /// Like [`Self::replace_config`], but defers the sync to `pending`, so that Runtime API commands need not wait for
@@ -212,26 +212,26 @@ impl Files {
     /// If the machine crashes before the sync, the agent finds a file that does not match the applied state and
     /// restores the backup. A service's configuration is synced immediately, because the service reads it without the
     /// agent.
-    pub(crate) fn replace_config_soon(
+    pub(crate) fn replace_config_deferred(
         &self,
         text: &str,
-        pending: &mut Pending,
+        pending: &mut UnsyncedFiles,
     ) -> Result<(), FileError> {
         if self.is_shared {
             pending.sync()?;
             return self.replace_config(text);
         }
         let path = self.config();
-        keep(&path, &self.previous())?;
+        back_up(&path, &self.previous())?;
         pending.write(path, text)
     }
 
     /// Overwrites the configuration without a backup. This is for content that is in place only briefly.
-    pub(crate) fn put_config(&self, text: &str) -> Result<(), FileError> {
-        self.put(text.as_bytes())
+    pub(crate) fn overwrite_config(&self, text: &str) -> Result<(), FileError> {
+        self.write_config_bytes(text.as_bytes())
     }
 
-    fn put(&self, content: &[u8]) -> Result<(), FileError> {
+    fn write_config_bytes(&self, content: &[u8]) -> Result<(), FileError> {
         let path = self.config();
         let result = match fs::metadata(&path) {
             Ok(metadata) if self.is_shared => file::write_like(&path, content, &metadata),
@@ -245,7 +245,7 @@ impl Files {
         // Copy the exact bytes: the file may not be hafleet's, and may use any encoding.
         let previous = self.previous();
         match fs::read(&previous) {
-            Ok(content) => self.put(&content),
+            Ok(content) => self.write_config_bytes(&content),
             Err(error) if error.kind() == io::ErrorKind::NotFound => remove(&self.config()),
             Err(error) => Err(FileError::io("reading", &previous)(error)),
         }
@@ -253,7 +253,7 @@ impl Files {
 
     /// Removes temporary files left by an agent that was killed during a validation or a write. This is safe only at
     /// startup, when the lock guarantees that none of them is in use.
-    fn sweep_unfinished(&self) {
+    fn remove_temporary_files(&self) {
         let Ok(entries) = fs::read_dir(&self.dir) else {
             return;
         };
@@ -261,7 +261,7 @@ impl Files {
             let name = entry.file_name();
             let is_temporary = name
                 .to_str()
-                .is_some_and(|name| UNFINISHED.iter().any(|prefix| name.starts_with(prefix)));
+                .is_some_and(|name| TEMPORARY_PREFIXES.iter().any(|prefix| name.starts_with(prefix)));
             if is_temporary {
                 let _ = file::remove_all(&entry.path());
             }
@@ -269,7 +269,7 @@ impl Files {
     }
 
     /// Removes the sockets and PID files of all generations except `kept`.
-    pub(crate) fn sweep(&self, kept: &[u64]) {
+    pub(crate) fn remove_stale_generations(&self, kept: &[u64]) {
         for dir in [&self.dir, &self.runtime_dir] {
             let Ok(entries) = fs::read_dir(dir) else {
                 continue;
@@ -293,9 +293,9 @@ impl Files {
 /// Files that are in place but not yet synced to disk.
 #[derive(Debug, Default)]
 #[must_use = "the files can be lost in a crash until they are synced"]
-pub(crate) struct Pending(Vec<(PathBuf, Unsynced)>);
+pub(crate) struct UnsyncedFiles(Vec<(PathBuf, UnsyncedFile)>);
 
-impl Pending {
+impl UnsyncedFiles {
     pub(crate) fn write(&mut self, path: PathBuf, text: &str) -> Result<(), FileError> {
         let unsynced = file::write_unsynced(&path, text.as_bytes(), file::PRIVATE);
         let unsynced = unsynced.map_err(FileError::io("writing", &path))?;
@@ -310,7 +310,7 @@ impl Pending {
     }
 }
 
-impl Drop for Pending {
+impl Drop for UnsyncedFiles {
     /// Syncs even after a failure, because a retry finds the files up to date and does not write them again.
     fn drop(&mut self) {
         let _ = self.sync();
@@ -319,15 +319,15 @@ impl Drop for Pending {
 
 /// File metadata that changes whenever the file's content does.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) struct Stamp {
+pub(crate) struct FileFingerprint {
     /// Seconds and nanoseconds since the Unix epoch.
     modified: (i64, i64),
     bytes: u64,
     inode: u64,
 }
 
-impl Stamp {
-    pub(crate) fn of(metadata: &fs::Metadata) -> Self {
+impl FileFingerprint {
+    pub(crate) fn from_metadata(metadata: &fs::Metadata) -> Self {
         Self {
             modified: (metadata.mtime(), metadata.mtime_nsec()),
             bytes: metadata.size(),
@@ -355,10 +355,10 @@ pub(crate) fn write(path: &Path, text: &str) -> Result<(), FileError> {
 
 /// Replaces `backup` with a hard link to `path`, or removes `backup` if `path` does not exist. A later [`write`] to
 /// `path` does not affect the backup.
-fn keep(path: &Path, backup: &Path) -> Result<(), FileError> {
+fn back_up(path: &Path, backup: &Path) -> Result<(), FileError> {
     let temporary = backup.with_extension("new");
     remove(&temporary)?;
-    match file::link(path, &temporary) {
+    match file::hard_link(path, &temporary) {
         Ok(()) => file::rename(&temporary, backup).map_err(FileError::io("writing", backup)),
         Err(error) if error.kind() == io::ErrorKind::NotFound => remove(backup),
         // The file system does not support hard links.
@@ -371,7 +371,7 @@ fn keep(path: &Path, backup: &Path) -> Result<(), FileError> {
 
 /// Creates the directory `path` and its parents.
 pub(crate) fn make_dir(path: &Path) -> Result<(), FileError> {
-    file::make_directory(path).map_err(FileError::io("creating the directory", path))
+    file::create_dir_all(path).map_err(FileError::io("creating the directory", path))
 }
 
 /// Removes `path` if it exists.
@@ -393,8 +393,8 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let files = Files::open(dir.path(), dir.path()).unwrap();
         files.replace_config("one\n").unwrap();
-        let mut pending = Pending::default();
-        files.replace_config_soon("two\n", &mut pending).unwrap();
+        let mut pending = UnsyncedFiles::default();
+        files.replace_config_deferred("two\n", &mut pending).unwrap();
         assert_eq!(files.read_config().unwrap().as_deref(), Some("two\n"));
         pending.sync().unwrap();
         files.restore_config().unwrap();

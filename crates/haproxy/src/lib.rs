@@ -5,9 +5,9 @@
 //! 1. [`mod@render`] turns the spec into this node's configuration.
 //! 2. [`check`] validates the configuration with HAProxy, in a [`sandbox`].
 //! 3. [`plan`] compares it with the running process and chooses between Runtime API commands and a reload.
-//! 4. [`proxy`] executes the plan, using [`runtime`] (the Runtime API client), [`process`] and [`handover`].
+//! 4. [`proxy`] executes the plan, using [`runtime`] (the Runtime API client), [`write_process`] and [`handover_method`].
 //!
-//! [`Proxy`] is the entry point for changes, and [`Inspector`] is its read-only counterpart. [`dry_run`] determines how
+//! [`Proxy`] is the entry point for changes, and [`Inspector`] is its read-only counterpart. [`format_dry_run`] determines how
 //! HAProxy would route a request, and [`certificates`] stores the fleet's certificates on disk.
 //!
 //! The configuration syntax is handled by `hafleet-haproxy-config`, which uses neither files nor processes. The agent
@@ -22,7 +22,7 @@
     )
 )]
 
-mod beside;
+mod aux_files;
 pub mod binary;
 pub mod certificates;
 pub mod check;
@@ -32,35 +32,35 @@ mod files;
 mod fixture;
 pub mod handover;
 pub mod import;
-pub mod noted;
-mod outside;
+pub mod liveness;
+mod external_files;
 pub mod plan;
 pub mod process;
 pub mod proxy;
 pub mod runtime;
 pub mod sandbox;
-pub mod serving;
-mod state;
+pub mod instances;
+mod state_file;
 mod user;
-mod warming;
+mod slow_start;
 
 pub use hafleet_haproxy_config::{elb, render, template, text};
 pub(crate) use hafleet_haproxy_config::{partial, patterns};
 
 pub use binary::{Binary, BinaryError, Version};
-pub use certificates::{Certificates, FleetCertificate, HeldCertificate};
+pub use certificates::{Certificates, FleetCertificate, InstalledCertificate};
 pub use check::{CheckError, ToolError};
 pub use files::{FileError, is_in_use};
-pub use handover::{Choice, FirewallChoice, HandoverError, Strategy};
+pub use handover::{SelectedHandover, FirewallChoice, HandoverError, Strategy};
 pub use plan::{Plan, Step};
 pub use process::{ProcessId, ProcessMode, ServiceError, StartError};
 pub use proxy::{
-    Applied, ApplyError, BlockError, Blocker, ByHand, HandoverChoice, Inspector, Logged,
-    NodeFigures, OldProcess, OpenError, PlanError, ProcessWords, Proxy, Refused, Restart, Settings,
+    ApplyOutcome, ApplyError, BlockError, Blocker, ManualStates, HandoverChoice, Inspector, LogEvent,
+    NodeTraffic, OldProcess, OpenError, PlanError, RawStats, Proxy, BlockCounts, RestoreOutcome, Settings,
     VerifyError,
 };
 pub use render::{
-    Listener, RawServer, ReloadSignature, RenderError, Rendered, RenderedServer, render,
+    Listener, RawServer, ReloadSignature, RenderError, RenderedConfig, RenderedServer, render,
 };
 pub use runtime::{RuntimeError, RuntimeSocket};
 pub use sandbox::Sandbox;

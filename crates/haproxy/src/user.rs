@@ -14,11 +14,11 @@ use crate::process::{ProcessId, ProcessMode, find_by_config};
 use crate::text::{plain_words, sections};
 
 /// The unprivileged user that HAProxy's packages create.
-const NAME: &str = "haproxy";
+const HAPROXY_USER: &str = "haproxy";
 
 /// The capabilities, with their bit numbers, that the agent needs to start and manage a process that switches users
 /// (capabilities(7)).
-const NEEDED: [(u32, &str); 4] = [
+const REQUIRED_CAPABILITIES: [(u32, &str); 4] = [
     (5, "CAP_KILL"),
     (6, "CAP_SETGID"),
     (7, "CAP_SETUID"),
@@ -27,7 +27,7 @@ const NEEDED: [(u32, &str); 4] = [
 
 /// Keywords that select the source address, interface, network namespace or mark of outgoing connections (Configuration
 /// Manual, sections 4.2 and 5.2).
-const ROUTING: [&str; 6] = [
+const PRIVILEGED_ROUTING_KEYWORDS: [&str; 6] = [
     "usesrc",
     "interface",
     "namespace",
@@ -38,25 +38,25 @@ const ROUTING: [&str; 6] = [
 
 /// Whether HAProxy can drop privileges on this machine.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(crate) enum Means {
+pub(crate) enum PrivilegeDrop {
     /// HAProxy is not started by root and keeps its user.
     NotRoot,
     /// HAProxy can switch to this account.
     Account(Account),
     /// HAProxy is started by root and cannot switch users, for the given reason.
-    None(String),
+    Unavailable(String),
 }
 
 /// The user that HAProxy runs as with a particular configuration.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(crate) enum Becomes<'a> {
+pub(crate) enum RunAs<'a> {
     /// This account is added to the configuration, with its group unless the configuration specifies one.
     Account {
         account: &'a Account,
         has_group: bool,
     },
     /// The user that the configuration specifies, or else the user that starts HAProxy.
-    AsItIs,
+    Unchanged,
     /// HAProxy remains root, for the given reason.
     Root(String),
 }
@@ -66,71 +66,71 @@ pub(crate) enum Becomes<'a> {
 pub struct ProcessUser {
     pub uid: u32,
     /// The reason why the process runs as root, if it does.
-    pub root_because: Option<String>,
+    pub root_reason: Option<String>,
 }
 
-impl Means {
+impl PrivilegeDrop {
     /// Determines whether an HAProxy started in `mode` can drop privileges. A service is assumed to be started by root
     /// if HAProxy runs as root or its current configuration specifies a user.
-    pub(crate) fn of(mode: &ProcessMode, files: &Files) -> Self {
+    pub(crate) fn detect(mode: &ProcessMode, files: &Files) -> Self {
         if !mode.is_service() {
-            return Self::of_this_process();
+            return Self::for_child_process();
         }
-        if mode.may_be_inside() {
+        if mode.allows_container() {
             // A container does not have the host's users.
             return Self::NotRoot;
         }
         let config = files.read_config().ok().flatten();
-        let has_user = config.is_some_and(|text| names_user(&text));
+        let has_user = config.is_some_and(|text| specifies_user(&text));
         let is_root = || {
-            let mut processes = find_by_config(Path::new(NAME), &files.config(), false).into_iter();
+            let mut processes = find_by_config(Path::new(HAPROXY_USER), &files.config(), false).into_iter();
             processes.any(|process| process.user() == Some(0))
         };
         match has_user || is_root() {
-            true => Self::of_root(),
+            true => Self::for_root(),
             false => Self::NotRoot,
         }
     }
 
     /// Determines whether a child of this process can drop privileges.
-    pub(crate) fn of_this_process() -> Self {
+    pub(crate) fn for_child_process() -> Self {
         if !rustix::process::geteuid().is_root() {
             return Self::NotRoot;
         }
         let status = fs::read_to_string("/proc/self/status").unwrap_or_default();
         let missing = missing_capabilities(&status);
         if !missing.is_empty() {
-            return Self::None(format!("the agent lacks {}", missing.join(", ")));
+            return Self::Unavailable(format!("the agent lacks {}", missing.join(", ")));
         }
-        Self::of_root()
+        Self::for_root()
     }
 
     /// Determines whether an HAProxy started by root can drop privileges.
-    pub(crate) fn of_root() -> Self {
-        let Some(account) = find(Account::all()) else {
-            return Self::None(format!("the user {NAME} does not exist on this machine"));
+    pub(crate) fn for_root() -> Self {
+        let Some(account) = find_haproxy_account(Account::all()) else {
+            return Self::Unavailable(format!("the user {HAPROXY_USER} does not exist on this machine"));
         };
-        let is_mapped = |id, map| fs::read_to_string(map).map_or(true, |text| maps(&text, id));
+        let is_mapped = |id, map| fs::read_to_string(map).map_or(true, |text| is_id_mapped(&text, id));
         if !is_mapped(account.uid, "/proc/self/uid_map")
             || !is_mapped(account.gid, "/proc/self/gid_map")
         {
-            return Self::None(format!("the user {NAME} is not mapped in this container"));
+            return Self::Unavailable(format!("the user {HAPROXY_USER} is not mapped in this container"));
         }
         Self::Account(account)
     }
 
     /// Returns the user that HAProxy runs as with the configuration `body`.
-    pub(crate) fn becomes(&self, body: &str) -> Becomes<'_> {
-        let global: Vec<_> = global_words(body).collect();
-        if global.iter().any(|word| USER.contains(word)) {
-            return Becomes::AsItIs;
+    pub(crate) fn run_as(&self, body: &str) -> RunAs<'_> {
+        let global: Vec<_> = global_keywords(body).collect();
+        if global.iter().any(|word| USER_KEYWORDS.contains(word)) {
+            return RunAs::Unchanged;
         }
         match self {
-            Self::NotRoot => Becomes::AsItIs,
-            Self::None(reason) => Becomes::Root(reason.clone()),
+            Self::NotRoot => RunAs::Unchanged,
+            Self::Unavailable(reason) => RunAs::Root(reason.clone()),
             Self::Account(account) => match needs_root(body) {
-                Some(reason) => Becomes::Root(reason),
-                None => Becomes::Account {
+                Some(reason) => RunAs::Root(reason),
+                None => RunAs::Account {
                     account,
                     has_group: global.iter().any(|word| ["group", "gid"].contains(word)),
                 },
@@ -141,27 +141,27 @@ impl Means {
     /// Returns the user of `process`, whose configuration is `text`, or `None` if the process has exited.
     pub(crate) fn user_of(&self, process: ProcessId, text: &str) -> Option<ProcessUser> {
         let uid = process.user()?;
-        let root_reason = || match self.becomes(text) {
-            Becomes::Root(reason) => reason,
-            Becomes::AsItIs if names_user(text) => "its configuration specifies root".to_owned(),
-            Becomes::AsItIs => "it was started as root".to_owned(),
-            Becomes::Account { .. } => {
+        let root_reason = || match self.run_as(text) {
+            RunAs::Root(reason) => reason,
+            RunAs::Unchanged if specifies_user(text) => "its configuration specifies root".to_owned(),
+            RunAs::Unchanged => "it was started as root".to_owned(),
+            RunAs::Account { .. } => {
                 "it was started before it could drop privileges; the next reload drops them".to_owned()
             }
         };
         Some(ProcessUser {
             uid,
-            root_because: (uid == 0).then(root_reason),
+            root_reason: (uid == 0).then(root_reason),
         })
     }
 }
 
 /// The `global` keywords that specify a user.
-const USER: [&str; 2] = ["user", "uid"];
+const USER_KEYWORDS: [&str; 2] = ["user", "uid"];
 
 /// Returns whether the `global` section of `body` specifies a user.
-pub(crate) fn names_user(body: &str) -> bool {
-    global_words(body).any(|word| USER.contains(&word))
+pub(crate) fn specifies_user(body: &str) -> bool {
+    global_keywords(body).any(|word| USER_KEYWORDS.contains(&word))
 }
 
 /// Returns the reason why `body` needs root privileges at runtime, if it does.
@@ -189,7 +189,7 @@ fn needs_root(body: &str) -> Option<String> {
             }
             // Sockets are bound before privileges are dropped.
             ["bind", ..] => return None,
-            words if words.iter().any(|word| ROUTING.contains(word)) => {
+            words if words.iter().any(|word| PRIVILEGED_ROUTING_KEYWORDS.contains(word)) => {
                 "outgoing connections use an option that requires root"
             }
             _ => return None,
@@ -199,20 +199,20 @@ fn needs_root(body: &str) -> Option<String> {
 }
 
 /// Returns the keyword of each line in the `global` sections.
-fn global_words(body: &str) -> impl Iterator<Item = &str> {
+fn global_keywords(body: &str) -> impl Iterator<Item = &str> {
     let global = sections(body).into_iter();
     let global = global.filter(|section| section.kind() == "global");
     let lines = global.flat_map(|section| section.lines);
     lines.filter_map(|(_, line)| plain_words(line).first().copied())
 }
 
-fn find(accounts: Vec<Account>) -> Option<Account> {
+fn find_haproxy_account(accounts: Vec<Account>) -> Option<Account> {
     let mut accounts = accounts.into_iter();
-    accounts.find(|account| account.name == NAME && account.uid != 0)
+    accounts.find(|account| account.name == HAPROXY_USER && account.uid != 0)
 }
 
 /// Returns whether the ID map `text` of a user namespace covers `id` (user_namespaces(7)).
-fn maps(text: &str, id: u32) -> bool {
+fn is_id_mapped(text: &str, id: u32) -> bool {
     text.lines().any(|line| {
         let mut fields = line.split_whitespace().map(str::parse::<u64>);
         let (Some(Ok(first)), Some(Ok(count))) = (fields.next(), fields.nth(1)) else {
@@ -227,7 +227,7 @@ fn missing_capabilities(status: &str) -> Vec<&'static str> {
     let line = status.lines().find_map(|line| line.strip_prefix("CapEff:"));
     let mask = line.and_then(|mask| u64::from_str_radix(mask.trim(), 16).ok());
     let has = |bit: u32| mask.is_some_and(|mask| mask & (1 << bit) != 0);
-    let missing = NEEDED.iter().filter(|(bit, _)| !has(*bit));
+    let missing = REQUIRED_CAPABILITIES.iter().filter(|(bit, _)| !has(*bit));
     missing.map(|(_, name)| *name).collect()
 }
 
@@ -235,26 +235,26 @@ fn missing_capabilities(status: &str) -> Vec<&'static str> {
 mod tests {
     use super::*;
 
-    fn means() -> Means {
+    fn privilege_drop() -> PrivilegeDrop {
         let users =
             "root:x:0:0::/root:/bin/sh\nhaproxy:x:102:105::/var/lib/haproxy:/usr/sbin/nologin\n";
-        Means::Account(find(Account::read(users)).unwrap())
+        PrivilegeDrop::Account(find_haproxy_account(Account::parse_passwd(users)).unwrap())
     }
 
     #[test]
     fn ordinary_config_drops_privileges() {
         let body = "global\n    chroot /var/lib/haproxy\nfrontend web\n    bind :443 ssl crt /x.pem user root\n\
                     backend app\n    server a 192.0.2.1:80\n";
-        let privilege_drop = means();
-        let Becomes::Account { account, has_group } = privilege_drop.becomes(body) else {
-            panic!("{:?}", privilege_drop.becomes(body));
+        let privilege_drop = privilege_drop();
+        let RunAs::Account { account, has_group } = privilege_drop.run_as(body) else {
+            panic!("{:?}", privilege_drop.run_as(body));
         };
         assert_eq!((account.name.as_str(), account.gid), ("haproxy", 105));
         assert!(!has_group);
         let grouped = format!("{body}global\n    group www-data\n");
         assert!(matches!(
-            privilege_drop.becomes(&grouped),
-            Becomes::Account {
+            privilege_drop.run_as(&grouped),
+            RunAs::Account {
                 has_group: true,
                 ..
             }
@@ -265,11 +265,11 @@ mod tests {
     fn configured_user_takes_precedence() {
         for line in ["user root", "uid 0", "user www-data"] {
             let body = format!("global\n    {line}\n");
-            assert_eq!(means().becomes(&body), Becomes::AsItIs);
+            assert_eq!(privilege_drop().run_as(&body), RunAs::Unchanged);
         }
-        assert_eq!(Means::NotRoot.becomes("global\n"), Becomes::AsItIs);
+        assert_eq!(PrivilegeDrop::NotRoot.run_as("global\n"), RunAs::Unchanged);
         let userlist = "global\nuserlist staff\n    user ada password x\n    group all\n";
-        assert!(!names_user(userlist));
+        assert!(!specifies_user(userlist));
     }
 
     #[test]
@@ -286,7 +286,7 @@ mod tests {
             "    http-request set-mark 7",
         ] {
             let body = format!("backend app\n{line}\n");
-            let Becomes::Root(reason) = means().becomes(&body) else {
+            let RunAs::Root(reason) = privilege_drop().run_as(&body) else {
                 panic!("{line}");
             };
             assert!(reason.contains(line.trim()), "{reason}");
@@ -298,9 +298,9 @@ mod tests {
 
     #[test]
     fn detects_unmapped_user_ids() {
-        assert!(maps("         0          0 4294967295\n", 102));
-        assert!(!maps("         0       1000          1\n", 102));
-        assert!(maps("0 1000 1\n1 100000 65536\n", 102));
+        assert!(is_id_mapped("         0          0 4294967295\n", 102));
+        assert!(!is_id_mapped("         0       1000          1\n", 102));
+        assert!(is_id_mapped("0 1000 1\n1 100000 65536\n", 102));
     }
 
     #[test]

@@ -24,20 +24,20 @@ use tokio_rustls::server::TlsStream;
 use tokio_stream::Stream;
 use tokio_util::task::AbortOnDropHandle;
 
-use crate::admission::{Admission, ConnectionLimits, Place, TurnedAway};
+use crate::admission::{Admission, ConnectionLimits, ConnectionPermit, ConnectionLimitError};
 use crate::certificate;
 use crate::credentials::{Credentials, CredentialsError};
 use crate::principal::Identity;
 use crate::stream::PeerStream;
-use crate::verify::Refusal;
+use crate::verify::TlsRejection;
 
 pub const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(5);
 /// The time that a client has to start HTTP/2 after the TLS handshake.
-pub const GREETING_DEADLINE: Duration = Duration::from_secs(5);
+pub const PREFACE_TIMEOUT: Duration = Duration::from_secs(5);
 /// The length of the HTTP/2 client preface and the header of its SETTINGS frame (RFC 9113 section 3.4).
-const GREETING_LEN: usize = 24 + 9;
+const PREFACE_LEN: usize = 24 + 9;
 /// The delay after `accept` fails, typically because file descriptors or memory are exhausted.
-const ACCEPT_PAUSE: Duration = Duration::from_millis(50);
+const ACCEPT_BACKOFF: Duration = Duration::from_millis(50);
 
 /// The authenticated sender of a request, stored in the request's extensions.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -54,7 +54,7 @@ pub struct Caller {
 
 impl Caller {
     /// Creates a caller that did not present `certificate` itself, because a node acts on its behalf.
-    pub fn vouched(
+    pub fn delegated(
         identity: Identity,
         certificate: CertificateDer<'static>,
         remote: SocketAddr,
@@ -73,7 +73,7 @@ impl Caller {
 #[derive(Debug)]
 pub struct HandshakeCounts {
     accepted: AtomicU64,
-    refused: AtomicU64,
+    rejected: AtomicU64,
     admission: Arc<Admission>,
 }
 
@@ -84,35 +84,35 @@ impl HandshakeCounts {
     }
 
     /// Returns the number of handshakes that were rejected, interrupted or timed out.
-    pub fn refused(&self) -> u64 {
-        self.refused.load(Ordering::Relaxed)
+    pub fn rejected(&self) -> u64 {
+        self.rejected.load(Ordering::Relaxed)
     }
 
     /// Returns the number of connections that were closed because they exceeded a [`ConnectionLimits`] limit.
-    pub fn turned_away(&self) -> u64 {
-        self.admission.turned_away()
+    pub fn over_limit(&self) -> u64 {
+        self.admission.rejected_count()
     }
 }
 
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum HandshakeError {
     #[error("{0}")]
-    Refused(Refusal),
+    Rejected(TlsRejection),
     #[error("{0}")]
-    TurnedAway(TurnedAway),
+    OverLimit(ConnectionLimitError),
     #[error("TLS handshake timed out after {HANDSHAKE_TIMEOUT:?}")]
     TimedOut,
     #[error("connection failed: {0}")]
-    Broken(io::Error),
+    Io(io::Error),
 }
 
 /// A stream of accepted connections, such as for `Server::serve_with_incoming`. Dropping it closes the port.
 #[derive(Debug)]
-pub struct Listening<S> {
+pub struct AcceptStream<S> {
     ready: mpsc::Receiver<S>,
     counts: Arc<HandshakeCounts>,
     local_addr: SocketAddr,
-    _accepting: AbortOnDropHandle<()>,
+    _accept_task: AbortOnDropHandle<()>,
 }
 
 /// A failure to start an [`AcceptStream`].
@@ -124,12 +124,12 @@ pub enum IncomingError {
     Listener(#[source] io::Error),
 }
 
-impl<S: Send + 'static> Listening<S> {
+impl<S: Send + 'static> AcceptStream<S> {
     /// Accepts connections on `listener` within `limits`, and runs `authenticate` on each. Requires a tokio runtime.
     pub(crate) fn start<F>(
         listener: TcpListener,
         limits: ConnectionLimits,
-        authenticate: impl Fn(TcpStream, SocketAddr, Place) -> F + Send + 'static,
+        authenticate: impl Fn(TcpStream, SocketAddr, ConnectionPermit) -> F + Send + 'static,
     ) -> Result<Self, IncomingError>
     where
         F: Future<Output = Result<S, HandshakeError>> + Send + 'static,
@@ -137,7 +137,7 @@ impl<S: Send + 'static> Listening<S> {
         let local_addr = listener.local_addr().map_err(IncomingError::Listener)?;
         let counts = Arc::new(HandshakeCounts {
             accepted: AtomicU64::default(),
-            refused: AtomicU64::default(),
+            rejected: AtomicU64::default(),
             admission: Arc::new(Admission::new(limits)),
         });
         let (sender, ready) = mpsc::channel(16);
@@ -157,7 +157,7 @@ impl<S: Send + 'static> Listening<S> {
                                 let _ = sender.send(stream).await;
                             }
                             Err(error) => {
-                                counts.refused.fetch_add(1, Ordering::Relaxed);
+                                counts.rejected.fetch_add(1, Ordering::Relaxed);
                                 tracing::debug!(%remote, %error, "rejected a connection");
                             }
                         }
@@ -169,7 +169,7 @@ impl<S: Send + 'static> Listening<S> {
             ready,
             counts,
             local_addr,
-            _accepting: AbortOnDropHandle::new(tokio::spawn(accept_loop)),
+            _accept_task: AbortOnDropHandle::new(tokio::spawn(accept_loop)),
         })
     }
 
@@ -188,7 +188,7 @@ impl<S: Send + 'static> Listening<S> {
     }
 }
 
-impl<S> Stream for Listening<S> {
+impl<S> Stream for AcceptStream<S> {
     type Item = io::Result<S>;
 
     fn poll_next(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<Option<Self::Item>> {
@@ -201,13 +201,13 @@ impl<S> Stream for Listening<S> {
 async fn next_admitted(
     listener: &TcpListener,
     admission: &Arc<Admission>,
-) -> (TcpStream, SocketAddr, Place) {
+) -> (TcpStream, SocketAddr, ConnectionPermit) {
     loop {
         let (stream, remote) = match listener.accept().await {
             Ok(accepted) => accepted,
             Err(error) => {
                 tracing::warn!(%error, "failed to accept a connection");
-                tokio::time::sleep(ACCEPT_PAUSE).await;
+                tokio::time::sleep(ACCEPT_BACKOFF).await;
                 continue;
             }
         };
@@ -222,7 +222,7 @@ async fn next_admitted(
 }
 
 /// Performs the server side of the TLS handshake, with a timeout.
-pub(crate) async fn shake_hands(
+pub(crate) async fn accept_tls(
     acceptor: &TlsAcceptor,
     stream: TcpStream,
 ) -> Result<TlsStream<TcpStream>, HandshakeError> {
@@ -232,14 +232,14 @@ pub(crate) async fn shake_hands(
         .map_err(|error| {
             let inner = error.get_ref().and_then(|inner| inner.downcast_ref());
             match inner {
-                Some(inner) => HandshakeError::Refused(Refusal::of(inner)),
-                None => HandshakeError::Broken(error),
+                Some(inner) => HandshakeError::Rejected(TlsRejection::from_tls_error(inner)),
+                None => HandshakeError::Io(error),
             }
         })
 }
 
 /// Returns the holder of the client certificate on `stream`, or `None` if the client presented none.
-pub(crate) fn caller(
+pub(crate) fn peer_caller(
     stream: &TlsStream<TcpStream>,
     remote: SocketAddr,
 ) -> Result<Option<Caller>, HandshakeError> {
@@ -247,9 +247,9 @@ pub(crate) fn caller(
     let Some(certificate) = chain.first() else {
         return Ok(None);
     };
-    let holder = certificate::holder(certificate).map_err(|error| {
+    let holder = certificate::parse_identity(certificate).map_err(|error| {
         let reason = error.to_string();
-        HandshakeError::Refused(Refusal::Unusable { reason })
+        HandshakeError::Rejected(TlsRejection::Unusable { reason })
     });
     let (identity, addresses) = holder?;
     Ok(Some(Caller {
@@ -262,7 +262,7 @@ pub(crate) fn caller(
 }
 
 /// Authenticated connections from the fleet's nodes and users.
-pub type Incoming = Listening<PeerStream<TlsStream<TcpStream>, Caller>>;
+pub type Incoming = AcceptStream<PeerStream<TlsStream<TcpStream>, Caller>>;
 
 impl Incoming {
     /// Calls [`Self::with_limits`] with the default limits.
@@ -283,63 +283,63 @@ impl Incoming {
         limits: ConnectionLimits,
     ) -> Result<Self, IncomingError> {
         let acceptor = TlsAcceptor::from(credentials.server_config()?);
-        let (live, rejections) = (credentials.shared(), Arc::<Refusals>::default());
+        let (live, rejections) = (credentials.live(), Arc::<RejectionLog>::default());
         Self::start(listener, limits, move |stream, remote, permit| {
             let (acceptor, live) = (acceptor.clone(), Arc::clone(&live));
             let rejections = Arc::clone(&rejections);
             async move {
-                let handshake = shake_hands(&acceptor, stream).await.and_then(|stream| {
-                    let caller = caller(&stream, remote)?;
+                let handshake = accept_tls(&acceptor, stream).await.and_then(|stream| {
+                    let caller = peer_caller(&stream, remote)?;
                     Ok((
                         stream,
-                        caller.ok_or(HandshakeError::Refused(Refusal::Missing))?,
+                        caller.ok_or(HandshakeError::Rejected(TlsRejection::Missing))?,
                     ))
                 });
-                if let Err(HandshakeError::Refused(rejection)) = &handshake {
-                    rejections.tell(remote.ip(), rejection);
+                if let Err(HandshakeError::Rejected(rejection)) = &handshake {
+                    rejections.warn(remote.ip(), rejection);
                 }
                 let (stream, caller) = handshake?;
-                let permit = permit.belongs_to(&caller.identity);
+                let permit = permit.authenticate(&caller.identity);
                 let chain = stream.get_ref().1.peer_certificates().unwrap_or_default();
                 let guard = live.guard(chain);
                 // After the preface, HTTP/2 enforces its own timeouts.
                 Ok(PeerStream::new(stream, caller)
-                    .guarded(Some(guard))
-                    .limited(GREETING_DEADLINE, GREETING_LEN)
-                    .placed(permit.map_err(HandshakeError::TurnedAway)?))
+                    .with_guard(Some(guard))
+                    .with_read_deadline(PREFACE_TIMEOUT, PREFACE_LEN)
+                    .with_permit(permit.map_err(HandshakeError::OverLimit)?))
             }
         })
     }
 }
 
 /// The minimum interval between identical warnings.
-const SILENCE: Duration = Duration::from_secs(600);
+const LOG_INTERVAL: Duration = Duration::from_secs(600);
 /// The maximum number of tracked (address, reason) pairs. Further pairs are not logged.
-const MAX_REMEMBERED: usize = 256;
+const MAX_TRACKED_REJECTIONS: usize = 256;
 
 /// A rate-limited log of rejected client certificates.
 #[derive(Debug, Default)]
-pub(crate) struct Refusals {
-    told: Mutex<HashMap<(IpAddr, String), Instant>>,
+pub(crate) struct RejectionLog {
+    logged_at: Mutex<HashMap<(IpAddr, String), Instant>>,
 }
 
-impl Refusals {
+impl RejectionLog {
     /// Logs a warning unless the same one was logged recently. Rejections that do not concern a presented certificate
     /// appear only in the metrics.
-    pub(crate) fn tell(&self, remote: IpAddr, rejection: &Refusal) {
-        if matches!(rejection, Refusal::Protocol { .. } | Refusal::Missing) {
+    pub(crate) fn warn(&self, remote: IpAddr, rejection: &TlsRejection) {
+        if matches!(rejection, TlsRejection::Protocol { .. } | TlsRejection::Missing) {
             return;
         }
-        if self.is_new((remote, rejection.to_string()), Instant::now()) {
+        if self.should_log((remote, rejection.to_string()), Instant::now()) {
             let remedy = rejection.remedy();
             tracing::warn!(%remote, "rejected a connection: {rejection}; {remedy}");
         }
     }
 
-    fn is_new(&self, key: (IpAddr, String), now: Instant) -> bool {
-        let mut logged_at = self.told.lock();
-        logged_at.retain(|_, at| now.duration_since(*at) < SILENCE);
-        if logged_at.contains_key(&key) || logged_at.len() >= MAX_REMEMBERED {
+    fn should_log(&self, key: (IpAddr, String), now: Instant) -> bool {
+        let mut logged_at = self.logged_at.lock();
+        logged_at.retain(|_, at| now.duration_since(*at) < LOG_INTERVAL);
+        if logged_at.contains_key(&key) || logged_at.len() >= MAX_TRACKED_REJECTIONS {
             return false;
         }
         logged_at.insert(key, now);
@@ -353,12 +353,12 @@ mod tests {
 
     #[test]
     fn rejection_log_is_rate_limited_and_bounded() {
-        let (rejections, now) = (Refusals::default(), Instant::now());
+        let (rejections, now) = (RejectionLog::default(), Instant::now());
         let key = |address: u32| (IpAddr::from(address.to_be_bytes()), "expired".to_owned());
-        assert!(rejections.is_new(key(1), now));
-        assert!(!rejections.is_new(key(1), now));
-        assert!(rejections.is_new(key(1), now + SILENCE));
-        let logged = (0..10_000).filter(|address| rejections.is_new(key(*address), now + SILENCE));
-        assert!(logged.count() < MAX_REMEMBERED);
+        assert!(rejections.should_log(key(1), now));
+        assert!(!rejections.should_log(key(1), now));
+        assert!(rejections.should_log(key(1), now + LOG_INTERVAL));
+        let logged = (0..10_000).filter(|address| rejections.should_log(key(*address), now + LOG_INTERVAL));
+        assert!(logged.count() < MAX_TRACKED_REJECTIONS);
     }
 }

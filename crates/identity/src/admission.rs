@@ -15,11 +15,11 @@ use std::time::Instant;
 use parking_lot::Mutex;
 
 use crate::principal::Identity;
-use crate::tally::Tally;
-use hafleet_kit::Rates;
+use crate::event_counter::EventCounter;
+use hafleet_kit::KeyedRateLimiter;
 
 /// The maximum number of known addresses. The least recently authenticated address is evicted first.
-const MAX_KNOWN: usize = 4_096;
+const MAX_KNOWN_SOURCES: usize = 4_096;
 
 /// The handshake and connection limits of a listener.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -54,7 +54,7 @@ impl Default for ConnectionLimits {
 
 /// The limit that a connection exceeded.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
-pub enum TurnedAway {
+pub enum ConnectionLimitError {
     #[error("too many concurrent handshakes")]
     Handshakes,
     #[error("too many concurrent handshakes from this address")]
@@ -71,9 +71,9 @@ pub enum TurnedAway {
 
 /// The key of per-address limits: an IPv4 address, or an IPv6 /64, because one host can use any address in its /64.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
-pub struct Source(IpAddr);
+pub struct SourceKey(IpAddr);
 
-impl From<IpAddr> for Source {
+impl From<IpAddr> for SourceKey {
     fn from(address: IpAddr) -> Self {
         match address.to_canonical() {
             IpAddr::V4(address) => Self(address.into()),
@@ -88,24 +88,24 @@ impl From<IpAddr> for Source {
 /// The admission controller of one listener, which tracks open connections and enforces the limits.
 pub(crate) struct Admission {
     limits: ConnectionLimits,
-    rates: Rates<Source>,
+    rates: KeyedRateLimiter<SourceKey>,
     state: Mutex<State>,
 }
 
 #[derive(Debug, Default)]
 struct State {
     handshakes: usize,
-    of_strangers: usize,
+    unknown_handshakes: usize,
     open: usize,
-    by_source: HashMap<Source, Held>,
+    by_source: HashMap<SourceKey, SourceUsage>,
     by_identity: HashMap<Identity, usize>,
     /// The time at which a node or user last authenticated from each address.
-    known: HashMap<Source, Instant>,
-    turned_away: Tally,
+    known_sources: HashMap<SourceKey, Instant>,
+    rejections: EventCounter,
 }
 
 #[derive(Debug, Default)]
-struct Held {
+struct SourceUsage {
     handshakes: usize,
     open: usize,
 }
@@ -121,53 +121,53 @@ impl fmt::Debug for Admission {
 impl Admission {
     pub(crate) fn new(limits: ConnectionLimits) -> Self {
         Self {
-            rates: Rates::new(limits.handshakes_per_second),
+            rates: KeyedRateLimiter::new(limits.handshakes_per_second),
             limits,
             state: Mutex::default(),
         }
     }
 
     /// Returns a permit for a new connection from `remote`, unless it would exceed a limit.
-    pub(crate) fn admit(self: &Arc<Self>, remote: IpAddr) -> Result<Place, TurnedAway> {
-        let source = Source::from(remote);
-        let admitted = self.place(source);
+    pub(crate) fn admit(self: &Arc<Self>, remote: IpAddr) -> Result<ConnectionPermit, ConnectionLimitError> {
+        let source = SourceKey::from(remote);
+        let admitted = self.reserve(source);
         if let Err(reason) = admitted {
-            self.tell(remote, reason);
+            self.record_rejection(remote, reason);
         }
-        admitted.map(|is_unknown| Place {
+        admitted.map(|is_unknown| ConnectionPermit {
             admission: Arc::clone(self),
             source,
             remote,
-            stage: Stage::Handshake { is_stranger: is_unknown },
+            stage: Stage::Handshake { is_unknown },
         })
     }
 
     /// Counts a new handshake from `source`, and returns whether the source is unknown.
-    fn place(&self, source: Source) -> Result<bool, TurnedAway> {
+    fn reserve(&self, source: SourceKey) -> Result<bool, ConnectionLimitError> {
         if !self.rates.allow(source, Instant::now()) {
-            return Err(TurnedAway::Rate);
+            return Err(ConnectionLimitError::Rate);
         }
         let mut state = self.state.lock();
         let limits = &self.limits;
-        let is_unknown = !state.known.contains_key(&source);
+        let is_unknown = !state.known_sources.contains_key(&source);
         let usage = state.by_source.get(&source);
         let (handshakes, open) = usage.map_or((0, 0), |usage| (usage.handshakes, usage.open));
         let max_unknown = limits.handshakes.saturating_mul(3).div_ceil(4);
         if state.open >= limits.connections {
-            return Err(TurnedAway::Connections);
+            return Err(ConnectionLimitError::Connections);
         }
         if open >= limits.connections_per_address {
-            return Err(TurnedAway::AddressConnections);
+            return Err(ConnectionLimitError::AddressConnections);
         }
         if handshakes >= limits.handshakes_per_address {
-            return Err(TurnedAway::AddressHandshakes);
+            return Err(ConnectionLimitError::AddressHandshakes);
         }
-        let is_full = is_unknown && state.of_strangers >= max_unknown;
+        let is_full = is_unknown && state.unknown_handshakes >= max_unknown;
         if is_full || state.handshakes >= limits.handshakes {
-            return Err(TurnedAway::Handshakes);
+            return Err(ConnectionLimitError::Handshakes);
         }
         state.handshakes += 1;
-        state.of_strangers += usize::from(is_unknown);
+        state.unknown_handshakes += usize::from(is_unknown);
         state.open += 1;
         let usage = state.by_source.entry(source).or_default();
         usage.handshakes += 1;
@@ -176,13 +176,13 @@ impl Admission {
     }
 
     /// Returns the total number of connections that exceeded a limit.
-    pub(crate) fn turned_away(&self) -> u64 {
-        self.state.lock().turned_away.count()
+    pub(crate) fn rejected_count(&self) -> u64 {
+        self.state.lock().rejections.count()
     }
 
     /// Counts a rejection and logs it at a limited rate, because there can be thousands per second.
-    fn tell(&self, remote: IpAddr, reason: TurnedAway) {
-        let totals = self.state.lock().turned_away.one_more(Instant::now());
+    fn record_rejection(&self, remote: IpAddr, reason: ConnectionLimitError) {
+        let totals = self.state.lock().rejections.record(Instant::now());
         if let Some((count, since_last)) = totals {
             tracing::warn!(%remote, %reason, count, since_last, "rejecting connections that exceed a limit");
         }
@@ -191,36 +191,36 @@ impl Admission {
 
 /// A connection's share of the limits, released on drop.
 #[derive(Debug)]
-pub(crate) struct Place {
+pub(crate) struct ConnectionPermit {
     admission: Arc<Admission>,
-    source: Source,
+    source: SourceKey,
     remote: IpAddr,
     stage: Stage,
 }
 
 #[derive(Debug)]
 enum Stage {
-    Handshake { is_stranger: bool },
-    Open { identity: Identity },
-    Gone,
+    Handshake { is_unknown: bool },
+    Authenticated { identity: Identity },
+    Anonymous,
 }
 
-impl Place {
+impl ConnectionPermit {
     /// Ends the handshake and counts the connection against the limit of `identity`.
-    pub(crate) fn belongs_to(mut self, identity: &Identity) -> Result<Self, TurnedAway> {
+    pub(crate) fn authenticate(mut self, identity: &Identity) -> Result<Self, ConnectionLimitError> {
         let admission = Arc::clone(&self.admission);
         let mut state = admission.state.lock();
         state.end_handshake(self.source, &self.stage);
-        self.stage = Stage::Gone;
-        state.remember(self.source);
+        self.stage = Stage::Anonymous;
+        state.mark_known(self.source);
         let count = state.by_identity.entry(identity.clone()).or_default();
         if *count >= admission.limits.connections_per_identity {
             drop(state);
-            admission.tell(self.remote, TurnedAway::IdentityConnections);
-            return Err(TurnedAway::IdentityConnections);
+            admission.record_rejection(self.remote, ConnectionLimitError::IdentityConnections);
+            return Err(ConnectionLimitError::IdentityConnections);
         }
         *count += 1;
-        self.stage = Stage::Open {
+        self.stage = Stage::Authenticated {
             identity: identity.clone(),
         };
         drop(state);
@@ -228,24 +228,24 @@ impl Place {
     }
 }
 
-impl Place {
+impl ConnectionPermit {
     /// Ends the handshake, if any, without a client certificate. The connection counts against no identity.
-    pub(crate) fn belongs_to_nobody(mut self) -> Self {
+    pub(crate) fn into_anonymous(mut self) -> Self {
         let admission = Arc::clone(&self.admission);
         admission
             .state
             .lock()
             .end_handshake(self.source, &self.stage);
-        self.stage = Stage::Gone;
+        self.stage = Stage::Anonymous;
         self
     }
 }
 
-impl Drop for Place {
+impl Drop for ConnectionPermit {
     fn drop(&mut self) {
         let mut state = self.admission.state.lock();
         state.end_handshake(self.source, &self.stage);
-        if let Stage::Open { identity } = &self.stage
+        if let Stage::Authenticated { identity } = &self.stage
             && let Some(count) = state.by_identity.get_mut(identity)
         {
             *count = count.saturating_sub(1);
@@ -264,23 +264,23 @@ impl Drop for Place {
 }
 
 impl State {
-    fn end_handshake(&mut self, source: Source, stage: &Stage) {
-        let Stage::Handshake { is_stranger: is_unknown } = stage else {
+    fn end_handshake(&mut self, source: SourceKey, stage: &Stage) {
+        let Stage::Handshake { is_unknown } = stage else {
             return;
         };
         self.handshakes = self.handshakes.saturating_sub(1);
-        self.of_strangers = self.of_strangers.saturating_sub(usize::from(*is_unknown));
+        self.unknown_handshakes = self.unknown_handshakes.saturating_sub(usize::from(*is_unknown));
         if let Some(usage) = self.by_source.get_mut(&source) {
             usage.handshakes = usage.handshakes.saturating_sub(1);
         }
     }
 
-    fn remember(&mut self, source: Source) {
-        self.known.insert(source, Instant::now());
-        if self.known.len() > MAX_KNOWN {
-            let oldest = self.known.iter().min_by_key(|(_, at)| **at);
+    fn mark_known(&mut self, source: SourceKey) {
+        self.known_sources.insert(source, Instant::now());
+        if self.known_sources.len() > MAX_KNOWN_SOURCES {
+            let oldest = self.known_sources.iter().min_by_key(|(_, at)| **at);
             if let Some(oldest) = oldest.map(|(source, _)| *source) {
-                self.known.remove(&oldest);
+                self.known_sources.remove(&oldest);
             }
         }
     }

@@ -7,7 +7,7 @@ fn admission(limits: ConnectionLimits) -> Arc<Admission> {
 }
 
 /// Returns the default limits with an effectively unlimited handshake rate.
-fn wide() -> ConnectionLimits {
+fn unlimited_rate() -> ConnectionLimits {
     ConnectionLimits {
         handshakes_per_second: NonZeroU32::new(100_000).unwrap(),
         ..ConnectionLimits::default()
@@ -18,7 +18,7 @@ fn address(last: u8) -> IpAddr {
     IpAddr::from([192, 0, 2, last])
 }
 
-fn somebody(name: &str) -> Identity {
+fn node_identity(name: &str) -> Identity {
     Identity::node(FleetName::new("shop").unwrap(), NodeId::new(name).unwrap())
 }
 
@@ -32,9 +32,9 @@ fn handshake_rate_is_limited_per_address() {
     let admitted = admitted.count();
     // The burst allows ten, plus a few more on a slow machine.
     assert!((10..50).contains(&admitted), "{admitted}");
-    assert_eq!(admission.admit(address(1)).unwrap_err(), TurnedAway::Rate);
+    assert_eq!(admission.admit(address(1)).unwrap_err(), ConnectionLimitError::Rate);
     assert!(admission.admit(address(2)).is_ok());
-    assert!(admission.turned_away() > 900);
+    assert!(admission.rejected_count() > 900);
 }
 
 #[test]
@@ -42,10 +42,10 @@ fn handshake_capacity_is_reserved_for_known_addresses() {
     let admission = admission(ConnectionLimits {
         handshakes: 8,
         handshakes_per_address: 2,
-        ..wide()
+        ..unlimited_rate()
     });
     let permit = admission.admit(address(1)).unwrap();
-    drop(permit.belongs_to(&somebody("lb1")).unwrap());
+    drop(permit.authenticate(&node_identity("lb1")).unwrap());
     let mut permits = Vec::new();
     for last in 10..30 {
         permits.extend(admission.admit(address(last)));
@@ -53,13 +53,13 @@ fn handshake_capacity_is_reserved_for_known_addresses() {
     }
     assert_eq!(permits.len(), 6, "unknown addresses get three quarters of the capacity");
     let error = admission.admit(address(99)).unwrap_err();
-    assert_eq!(error, TurnedAway::Handshakes);
+    assert_eq!(error, ConnectionLimitError::Handshakes);
     let first = admission.admit(address(1)).unwrap();
     let _second = admission.admit(address(1)).unwrap();
     let third = admission.admit(address(1)).unwrap_err();
-    assert_eq!(third, TurnedAway::AddressHandshakes);
+    assert_eq!(third, ConnectionLimitError::AddressHandshakes);
     // A completed handshake frees capacity.
-    let _open = first.belongs_to(&somebody("lb1")).unwrap();
+    let _open = first.authenticate(&node_identity("lb1")).unwrap();
     assert!(admission.admit(address(1)).is_ok());
     permits.pop();
     assert!(admission.admit(address(99)).is_ok());
@@ -71,25 +71,25 @@ fn connections_are_limited_per_address_per_identity_and_in_total() {
         connections: 5,
         connections_per_address: 3,
         connections_per_identity: 2,
-        ..wide()
+        ..unlimited_rate()
     });
     let open = |last, name: &str| {
         let permit = admission.admit(address(last))?;
-        permit.belongs_to(&somebody(name))
+        permit.authenticate(&node_identity(name))
     };
     let mut permits = vec![open(1, "a").unwrap(), open(1, "a").unwrap()];
     let third = open(1, "a").unwrap_err();
-    assert_eq!(third, TurnedAway::IdentityConnections);
+    assert_eq!(third, ConnectionLimitError::IdentityConnections);
     permits.push(open(1, "b").unwrap());
     let fourth = open(1, "c").unwrap_err();
-    assert_eq!(fourth, TurnedAway::AddressConnections);
+    assert_eq!(fourth, ConnectionLimitError::AddressConnections);
     permits.push(open(2, "b").unwrap());
     permits.push(open(3, "c").unwrap());
-    assert_eq!(open(4, "d").unwrap_err(), TurnedAway::Connections);
+    assert_eq!(open(4, "d").unwrap_err(), ConnectionLimitError::Connections);
     permits.clear();
     assert!(open(4, "d").is_ok());
     let state = admission.state.lock();
-    let counts = (state.open, state.handshakes, state.of_strangers);
+    let counts = (state.open, state.handshakes, state.unknown_handshakes);
     assert_eq!(counts, (0, 0, 0));
     assert!(state.by_source.is_empty() && state.by_identity.is_empty());
 }
@@ -98,7 +98,7 @@ fn connections_are_limited_per_address_per_identity_and_in_total() {
 fn ipv6_subnet_counts_as_one_address() {
     let admission = admission(ConnectionLimits {
         handshakes_per_address: 1,
-        ..wide()
+        ..unlimited_rate()
     });
     let address = |text: &str| text.parse::<IpAddr>().unwrap();
     let _permit = admission.admit(address("2001:db8::1")).unwrap();

@@ -12,9 +12,9 @@ use x509_parser::certificate::X509Certificate;
 use x509_parser::extensions::GeneralName;
 use x509_parser::prelude::FromDer as _;
 
-use crate::authority::CLOCK_SKEW;
+use crate::root_ca::CLOCK_SKEW;
 use crate::extension::{self, Extension};
-use crate::issuer;
+use crate::intermediate_ca;
 use crate::principal::{Identity, IdentityError};
 use crate::revocation::Holder;
 
@@ -61,7 +61,7 @@ impl std::str::FromStr for Serial {
 
 /// The parsed contents of a certificate.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct CertificateFacts {
+pub struct CertificateDetails {
     /// The holder. `None` for a CA, which names its fleet only in its common name.
     pub identity: Option<Identity>,
     /// The subject's distinguished name, such as `CN=hafleet shop`.
@@ -72,7 +72,7 @@ pub struct CertificateFacts {
     pub sans: Vec<String>,
     /// The IP address SANs.
     pub addresses: Vec<IpAddr>,
-    pub is_authority: bool,
+    pub is_ca: bool,
     pub serial: Serial,
     /// The issuer's distinguished name.
     pub issuer: String,
@@ -86,7 +86,7 @@ pub struct CertificateFacts {
 
 /// The properties of a certificate that a CRL can match.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Revocable {
+pub struct RevocationKey {
     pub serial: Serial,
     /// `None` if the certificate names no node, user or per-node intermediate CA.
     pub holder: Option<Holder>,
@@ -94,7 +94,7 @@ pub struct Revocable {
     pub held_since: Timestamp,
 }
 
-impl CertificateFacts {
+impl CertificateDetails {
     /// Returns the earliest time at which an intermediate CA renews the certificate: the start of the last third of its
     /// lifetime, less the tolerated clock skew.
     pub fn renewable_from(&self) -> Timestamp {
@@ -111,10 +111,10 @@ impl CertificateFacts {
         validity.saturating_sub(CLOCK_SKEW)
     }
 
-    pub fn revocable(&self) -> Revocable {
+    pub fn revocation_key(&self) -> RevocationKey {
         let principal = self.identity.as_ref().map(|identity| &identity.principal);
-        let intermediate_ca = || issuer::node_of(&self.subject).map(Holder::Issuer);
-        Revocable {
+        let intermediate_ca = || intermediate_ca::node_in_subject(&self.subject).map(Holder::IntermediateCa);
+        RevocationKey {
             serial: self.serial.clone(),
             holder: principal.map(Holder::from).or_else(intermediate_ca),
             held_since: self.held_since,
@@ -145,7 +145,7 @@ pub enum CertificateError {
     Temporary,
     /// The X509-SVID standard (section 2) allows exactly one SPIFFE ID.
     #[error("the certificate's identity is ambiguous: it has more than one URI name")]
-    ManyIdentities,
+    MultipleIdentities,
     #[error("the certificate's identity is invalid: {0}")]
     BadIdentity(#[from] IdentityError),
 }
@@ -154,19 +154,19 @@ pub enum CertificateError {
 ///
 /// # Errors
 /// Fails if there is no certificate or it is malformed.
-pub fn describe(pem: &str) -> Result<CertificateFacts, CertificateError> {
+pub fn parse_pem(pem: &str) -> Result<CertificateDetails, CertificateError> {
     let der =
         CertificateDer::from_pem_slice(pem.as_bytes()).map_err(|_| CertificateError::NotPem)?;
-    facts(&der)
+    parse_der(&der)
 }
 
 /// Parses a DER certificate.
 ///
 /// # Errors
 /// Fails if the certificate is malformed.
-pub fn facts(der: &CertificateDer<'_>) -> Result<CertificateFacts, CertificateError> {
+pub fn parse_der(der: &CertificateDer<'_>) -> Result<CertificateDetails, CertificateError> {
     let certificate = parse(der)?;
-    let names = Names::of(&certificate)?;
+    let names = SubjectAltNames::from_certificate(&certificate)?;
     let identity = match names.identity() {
         Ok(identity) => Some(identity),
         Err(CertificateError::NoIdentity) => None,
@@ -186,7 +186,7 @@ pub fn facts(der: &CertificateDer<'_>) -> Result<CertificateFacts, CertificateEr
     let held_since = held_since.map_err(|error| CertificateError::NotX509 {
         reason: format!("invalid held-since extension: {error}"),
     })?;
-    Ok(CertificateFacts {
+    Ok(CertificateDetails {
         identity,
         is_temporary: names.uris.iter().any(|uri| Identity::is_temporary_uri(uri)),
         subject: certificate.subject().to_string(),
@@ -194,19 +194,19 @@ pub fn facts(der: &CertificateDer<'_>) -> Result<CertificateFacts, CertificateEr
         not_before,
         not_after: time(certificate.validity().not_after.timestamp())?,
         addresses: names.addresses.clone(),
-        sans: names.written(),
-        is_authority: certificate.is_ca(),
+        sans: names.to_strings(),
+        is_ca: certificate.is_ca(),
         serial: Serial::new(certificate.raw_serial()),
         issuer: certificate.issuer().to_string(),
     })
 }
 
 /// Returns the identity and the IP addresses in a certificate.
-pub(crate) fn holder(
+pub(crate) fn parse_identity(
     der: &CertificateDer<'_>,
 ) -> Result<(Identity, Vec<IpAddr>), CertificateError> {
     let certificate = parse(der)?;
-    let names = Names::of(&certificate)?;
+    let names = SubjectAltNames::from_certificate(&certificate)?;
     Ok((names.identity()?, names.addresses))
 }
 
@@ -214,11 +214,11 @@ pub(crate) fn holder(
 ///
 /// # Errors
 /// Fails if a certificate is malformed.
-pub(crate) fn revocables<'a>(
+pub(crate) fn revocation_keys<'a>(
     chain: impl IntoIterator<Item = &'a CertificateDer<'a>>,
-) -> Result<Vec<Revocable>, CertificateError> {
-    let details = chain.into_iter().map(facts);
-    details.map(|details| Ok(details?.revocable())).collect()
+) -> Result<Vec<RevocationKey>, CertificateError> {
+    let details = chain.into_iter().map(parse_der);
+    details.map(|details| Ok(details?.revocation_key())).collect()
 }
 
 /// Returns whether one of `cas` signed the certificate, verifying the signature.
@@ -267,14 +267,14 @@ fn parse<'a>(der: &'a CertificateDer<'_>) -> Result<X509Certificate<'a>, Certifi
 }
 
 #[derive(Default)]
-struct Names {
+struct SubjectAltNames {
     uris: Vec<String>,
     hosts: Vec<String>,
     addresses: Vec<IpAddr>,
 }
 
-impl Names {
-    fn of(certificate: &X509Certificate<'_>) -> Result<Self, CertificateError> {
+impl SubjectAltNames {
+    fn from_certificate(certificate: &X509Certificate<'_>) -> Result<Self, CertificateError> {
         let extension =
             certificate
                 .subject_alternative_name()
@@ -289,7 +289,7 @@ impl Names {
             match name {
                 GeneralName::URI(uri) => names.uris.push((*uri).to_owned()),
                 GeneralName::DNSName(host) => names.hosts.push((*host).to_owned()),
-                GeneralName::IPAddress(bytes) => names.addresses.push(address(bytes)?),
+                GeneralName::IPAddress(bytes) => names.addresses.push(parse_ip_address(bytes)?),
                 GeneralName::Invalid(..) => {
                     return Err(CertificateError::BadNames {
                         reason: "a name is malformed".to_owned(),
@@ -305,11 +305,11 @@ impl Names {
         match self.uris.as_slice() {
             [] => Err(CertificateError::NoIdentity),
             [uri] => Ok(Identity::from_uri(uri)?),
-            _ => Err(CertificateError::ManyIdentities),
+            _ => Err(CertificateError::MultipleIdentities),
         }
     }
 
-    fn written(&self) -> Vec<String> {
+    fn to_strings(&self) -> Vec<String> {
         let uris = self.uris.iter().map(|uri| format!("URI:{uri}"));
         let hosts = self.hosts.iter().map(|host| format!("DNS:{host}"));
         let addresses = self.addresses.iter().map(|address| format!("IP:{address}"));
@@ -317,7 +317,7 @@ impl Names {
     }
 }
 
-fn address(bytes: &[u8]) -> Result<IpAddr, CertificateError> {
+fn parse_ip_address(bytes: &[u8]) -> Result<IpAddr, CertificateError> {
     let v4 = <[u8; 4]>::try_from(bytes).map(IpAddr::from);
     let v6 = <[u8; 16]>::try_from(bytes).map(IpAddr::from);
     v4.or(v6).map_err(|_| CertificateError::BadNames {

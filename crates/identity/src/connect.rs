@@ -26,7 +26,7 @@ use crate::credentials::{Credentials, CredentialsError};
 use crate::live::LiveCredentials;
 use crate::principal::Identity;
 use crate::stream::PeerStream;
-use crate::verify::{Expected, Refusal};
+use crate::verify::{ExpectedPeer, TlsRejection};
 
 /// The total timeout for name resolution, the TCP connection and the TLS handshake.
 pub const CONNECT_TIMEOUT: Duration = Duration::from_secs(4);
@@ -57,13 +57,13 @@ pub enum ConnectError {
         "{target} accepted the connection, but the TLS handshake timed out: its process is hung, or \
          the network drops large packets (try a smaller MTU)"
     )]
-    Silent { target: String },
+    HandshakeTimedOut { target: String },
     /// The local side rejected the server's certificate or handshake.
     #[error("TLS handshake with {target} failed: {refusal}")]
-    RefusedByUs { target: String, refusal: Refusal },
+    RejectedLocally { target: String, refusal: TlsRejection },
     /// The server sent a TLS alert, usually because it rejected the client certificate.
     #[error("{target} rejected the TLS handshake: {refusal}")]
-    RefusedByThem { target: String, refusal: Refusal },
+    RejectedByPeer { target: String, refusal: TlsRejection },
     #[error(transparent)]
     Credentials(#[from] CredentialsError),
     #[error("{target} does not support HTTP/2: {reason}")]
@@ -79,7 +79,7 @@ impl ConnectError {
 
     /// Finds a `ConnectError` in the source chain of `error`, such as a transport error or the `tonic::Status` of a
     /// lazy channel.
-    pub fn within<'a>(error: &'a (dyn Error + 'static)) -> Option<&'a Self> {
+    pub fn find_in<'a>(error: &'a (dyn Error + 'static)) -> Option<&'a Self> {
         let mut current = Some(error);
         while let Some(error) = current {
             if let Some(connect_error) = error.downcast_ref::<Self>() {
@@ -109,9 +109,9 @@ pub struct Connection {
 pub async fn connect(
     credentials: &Credentials,
     target: &str,
-    expected: Expected,
+    expected: ExpectedPeer,
 ) -> Result<Connection, ConnectError> {
-    Dial::new(credentials, target, expected)?.connect().await
+    Dialer::new(credentials, target, expected)?.connect().await
 }
 
 /// Creates a channel to `target` (`host:port`) that connects on first use and reconnects as needed. Use
@@ -122,9 +122,9 @@ pub async fn connect(
 pub fn connect_lazy(
     credentials: &Credentials,
     target: &str,
-    expected: Expected,
+    expected: ExpectedPeer,
 ) -> Result<Channel, ConnectError> {
-    let dialer = Dial::new(credentials, target, expected)?;
+    let dialer = Dialer::new(credentials, target, expected)?;
     let endpoint = dialer.endpoint()?;
     Ok(endpoint.connect_with_connector_lazy(dialer.connector(None)))
 }
@@ -134,25 +134,25 @@ type DialledStream = PeerStream<TlsStream<TcpStream>, Identity>;
 
 /// A reusable connector for one target.
 #[derive(Clone)]
-pub(crate) struct Dial {
+pub(crate) struct Dialer {
     config: Arc<ClientConfig>,
-    shared: Option<Arc<LiveCredentials>>,
+    live: Option<Arc<LiveCredentials>>,
     target: Arc<str>,
 }
 
-impl Dial {
+impl Dialer {
     fn new(
         credentials: &Credentials,
         target: &str,
-        expected: Expected,
+        expected: ExpectedPeer,
     ) -> Result<Self, ConnectError> {
         let config = credentials.client_config(expected)?;
-        Self::to(config, Some(credentials.shared()), target)
+        Self::with_config(config, Some(credentials.live()), target)
     }
 
     /// Creates a dialer with a custom TLS configuration. If `live` is set, connections close when the peer's
     /// certificate is revoked.
-    pub(crate) fn to(
+    pub(crate) fn with_config(
         config: Arc<ClientConfig>,
         live: Option<Arc<LiveCredentials>>,
         target: &str,
@@ -167,14 +167,14 @@ impl Dial {
         }
         Ok(Self {
             config,
-            shared: live,
+            live,
             target: target.into(),
         })
     }
 
     /// Connects once and waits for the handshake to complete.
     pub(crate) async fn connect(&self) -> Result<Connection, ConnectError> {
-        let stream = self.run().await?;
+        let stream = self.dial_with_timeout().await?;
         let peer = stream.peer().clone();
         let connector = self.clone().connector(Some(stream));
         let connected = self.endpoint()?.connect_with_connector(connector).await;
@@ -201,7 +201,7 @@ impl Dial {
             async move {
                 match initial {
                     Some(stream) => Ok(TokioIo::new(stream)),
-                    None => dialer.run().await.map(TokioIo::new).map_err(Arc::new),
+                    None => dialer.dial_with_timeout().await.map(TokioIo::new).map_err(Arc::new),
                 }
             }
         })
@@ -220,8 +220,8 @@ impl Dial {
             .keep_alive_while_idle(true))
     }
 
-    async fn run(&self) -> Result<DialledStream, ConnectError> {
-        let attempt = timeout(CONNECT_TIMEOUT, self.attempt()).await;
+    async fn dial_with_timeout(&self) -> Result<DialledStream, ConnectError> {
+        let attempt = timeout(CONNECT_TIMEOUT, self.dial()).await;
         attempt.unwrap_or_else(|_| {
             Err(ConnectError::TimedOut {
                 target: self.target.to_string(),
@@ -229,29 +229,29 @@ impl Dial {
         })
     }
 
-    async fn attempt(&self) -> Result<DialledStream, ConnectError> {
-        let (stream, address) = self.reach().await?;
+    async fn dial(&self) -> Result<DialledStream, ConnectError> {
+        let (stream, address) = self.connect_tcp().await?;
         let name = ServerName::IpAddress(address.ip().into());
         let connector = TlsConnector::from(Arc::clone(&self.config));
         let handshake = timeout(HANDSHAKE_TIMEOUT, connector.connect(name, stream)).await;
-        let handshake = handshake.map_err(|_| ConnectError::Silent {
+        let handshake = handshake.map_err(|_| ConnectError::HandshakeTimedOut {
             target: self.target.to_string(),
         })?;
         let mut stream = handshake.map_err(|error| self.tls_error(error))?;
         let chain = stream.get_ref().1.peer_certificates().unwrap_or_default();
-        let guard = self.shared.as_ref().map(|live| live.guard(chain));
+        let guard = self.live.as_ref().map(|live| live.guard(chain));
         let certificate = chain.first();
-        let holder = certificate.and_then(|certificate| certificate::holder(certificate).ok());
-        let (peer, _) = holder.ok_or_else(|| ConnectError::RefusedByUs {
+        let holder = certificate.and_then(|certificate| certificate::parse_identity(certificate).ok());
+        let (peer, _) = holder.ok_or_else(|| ConnectError::RejectedLocally {
             target: self.target.to_string(),
-            refusal: Refusal::Missing,
+            refusal: TlsRejection::Missing,
         })?;
-        let first_bytes = self.first_bytes(&mut stream).await?;
-        Ok(PeerStream::new(stream, peer).guarded(guard).unread(first_bytes))
+        let first_bytes = self.read_first_bytes(&mut stream).await?;
+        Ok(PeerStream::new(stream, peer).with_guard(guard).with_buffered(first_bytes))
     }
 
     /// Tries each of the target's addresses in order. If all fail, returns the last error.
-    async fn reach(&self) -> Result<(TcpStream, SocketAddr), ConnectError> {
+    async fn connect_tcp(&self) -> Result<(TcpStream, SocketAddr), ConnectError> {
         let target = || self.target.to_string();
         let addresses = tokio::net::lookup_host(&*self.target)
             .await
@@ -284,7 +284,7 @@ impl Dial {
         })
     }
 
-    async fn first_bytes(
+    async fn read_first_bytes(
         &self,
         stream: &mut TlsStream<TcpStream>,
     ) -> Result<Vec<u8>, ConnectError> {
@@ -313,13 +313,13 @@ impl Dial {
             .get_ref()
             .and_then(|inner| inner.downcast_ref::<rustls::Error>())
         {
-            Some(inner @ rustls::Error::AlertReceived(_)) => ConnectError::RefusedByThem {
+            Some(inner @ rustls::Error::AlertReceived(_)) => ConnectError::RejectedByPeer {
                 target,
-                refusal: Refusal::of(inner),
+                refusal: TlsRejection::from_tls_error(inner),
             },
-            Some(inner) => ConnectError::RefusedByUs {
+            Some(inner) => ConnectError::RejectedLocally {
                 target,
-                refusal: Refusal::of(inner),
+                refusal: TlsRejection::from_tls_error(inner),
             },
             None => ConnectError::Unreachable {
                 target,

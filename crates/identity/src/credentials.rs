@@ -15,15 +15,15 @@ use rustls::pki_types::pem::PemObject as _;
 use rustls::pki_types::{CertificateDer, UnixTime};
 use rustls::{ClientConfig, ServerConfig};
 
-use crate::authority::IssueRequest;
-use crate::certificate::{self, CertificateFacts};
-use crate::identity_files::{self, roots};
-use crate::issuer::{Issuer, KeyRequest};
-use crate::live::{LiveCredentials, OwnCertificate};
+use crate::root_ca::IssueRequest;
+use crate::certificate::{self, CertificateDetails};
+use crate::identity_files::{self, root_store};
+use crate::intermediate_ca::{IntermediateCa, SigningRequest};
+use crate::live::{LiveCredentials, CurrentCertResolver};
 use crate::principal::{Identity, Principal};
-use crate::revocation::known::Revocations;
-use crate::revocation::{AuthorityId, RevocationError, RevocationList};
-use crate::verify::{ClientRules, Expected, Refusal, ServerRules};
+use crate::revocation::merged::Revocations;
+use crate::revocation::{CaId, RevocationError, RevocationList};
+use crate::verify::{ClientVerifier, ExpectedPeer, TlsRejection, ServerVerifier};
 
 pub use crate::identity_files::{CredentialsError, IdentityFiles, REVOCATIONS_FILE};
 
@@ -32,11 +32,11 @@ pub(crate) const HTTP_2: &[u8] = b"h2";
 /// The ALPN protocol ID of HTTP/1.1 (RFC 7301 section 6).
 const HTTP_1: &[u8] = b"http/1.1";
 
-const A_DAY: Duration = Duration::from_secs(24 * 3600);
+const SUBSTITUTE_VALIDITY: Duration = Duration::from_secs(24 * 3600);
 
 /// The number of hexadecimal digits in a CA fingerprint. This distinguishes two fleets with the same name, but is not
 /// meant to resist an attacker.
-const MARK_LEN: usize = 16;
+const FINGERPRINT_LEN: usize = 16;
 
 /// A certificate and private key, verified to match each other and to chain to a trusted root CA.
 ///
@@ -46,9 +46,9 @@ const MARK_LEN: usize = 16;
 pub struct Credentials {
     identity: Identity,
     files: IdentityFiles,
-    shared: Arc<LiveCredentials>,
+    live: Arc<LiveCredentials>,
     /// The fleet-wide intermediate CA, with its key.
-    issuer: Mutex<Option<Arc<Issuer>>>,
+    intermediate_ca: Mutex<Option<Arc<IntermediateCa>>>,
 }
 
 impl fmt::Debug for Credentials {
@@ -62,7 +62,7 @@ impl fmt::Debug for Credentials {
 /// An attempt to replace credentials with those of another node or user.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error("the new certificate belongs to {found}, not to {expected}; issue one for the correct identity")]
-pub struct OtherHolder {
+pub struct IdentityMismatchError {
     /// The identity in the new certificate.
     pub found: Identity,
     /// The identity in the current certificate.
@@ -101,10 +101,10 @@ impl Credentials {
     ) -> Result<Self, CredentialsError> {
         let (identity, material) = identity_files::verify(pem, files, now)?;
         Ok(Self {
-            shared: LiveCredentials::new(identity.fleet.clone(), material),
+            live: LiveCredentials::new(identity.fleet.clone(), material),
             identity,
             files: files.clone(),
-            issuer: Mutex::default(),
+            intermediate_ca: Mutex::default(),
         })
     }
 
@@ -117,8 +117,8 @@ impl Credentials {
     }
 
     /// Returns the details of the current certificate.
-    pub fn facts(&self) -> CertificateFacts {
-        self.shared.material().facts.clone()
+    pub fn certificate_details(&self) -> CertificateDetails {
+        self.live.material().details.clone()
     }
 
     /// Switches to the certificate, key and root CAs of `renewed` for all later handshakes. Open connections are
@@ -126,21 +126,21 @@ impl Credentials {
     ///
     /// # Errors
     /// Fails if `renewed` has a different identity.
-    pub fn replace(&self, renewed: &Self) -> Result<(), OtherHolder> {
+    pub fn replace(&self, renewed: &Self) -> Result<(), IdentityMismatchError> {
         if renewed.identity != self.identity {
-            return Err(OtherHolder {
+            return Err(IdentityMismatchError {
                 found: renewed.identity.clone(),
                 expected: self.identity.clone(),
             });
         }
-        self.shared.replace(renewed.shared.material());
+        self.live.replace(renewed.live.material());
         Ok(())
     }
 
     /// Returns the IDs of the trusted root CAs and fleet-wide intermediate CAs, which can sign CRLs.
-    pub fn authorities(&self) -> Vec<AuthorityId> {
-        let (material, trust) = (self.shared.material(), self.shared.trust());
-        AuthorityId::all(&[&material.authorities, trust.issuers()].concat())
+    pub fn ca_ids(&self) -> Vec<CaId> {
+        let (material, trust) = (self.live.material(), self.live.trust());
+        CaId::from_certificates(&[&material.root_cas, trust.trusted_intermediates()].concat())
     }
 
     /// Parses and verifies a CRL without installing it. If a fleet-wide intermediate CA signed it, only its user
@@ -148,11 +148,11 @@ impl Credentials {
     ///
     /// # Errors
     /// Fails if the CRL is malformed or no trusted CA signed it.
-    pub fn examine(&self, crl: &[u8]) -> Result<RevocationList, RevocationError> {
-        match RevocationList::verified(crl, &self.shared.material().authorities) {
+    pub fn verify_crl(&self, crl: &[u8]) -> Result<RevocationList, RevocationError> {
+        match RevocationList::verify(crl, &self.live.material().root_cas) {
             Err(RevocationError::NotSigned) => {
-                let by_intermediate = RevocationList::verified(crl, self.shared.trust().issuers());
-                by_intermediate.map(RevocationList::of_people)
+                let by_intermediate = RevocationList::verify(crl, self.live.trust().trusted_intermediates());
+                by_intermediate.map(RevocationList::retain_users)
             }
             result => result,
         }
@@ -160,23 +160,23 @@ impl Credentials {
 
     /// Sets the fleet-wide intermediate CA, replacing the previous one. It is trusted only if a root CA signed it and
     /// has not revoked it. An intermediate CA in the local certificate chain is trusted without this call.
-    pub fn know_issuer(&self, intermediate: impl Into<Arc<Issuer>>) {
+    pub fn set_intermediate_ca(&self, intermediate: impl Into<Arc<IntermediateCa>>) {
         let intermediate = intermediate.into();
-        self.shared.hear(vec![intermediate.certificate()]);
-        let mut current = self.issuer.lock();
+        self.live.set_intermediates(vec![intermediate.certificate()]);
+        let mut current = self.intermediate_ca.lock();
         *current = Some(intermediate);
     }
 
     /// Returns whether an intermediate CA, rather than a root CA, issued the local certificate.
-    pub fn is_by_issuer(&self) -> bool {
-        let material = self.shared.material();
+    pub fn is_issued_by_intermediate_ca(&self) -> bool {
+        let material = self.live.material();
         let leaf = material.certified.cert.first();
-        leaf.is_some_and(|leaf| !certificate::is_issued_by(leaf, &material.authorities))
+        leaf.is_some_and(|leaf| !certificate::is_issued_by(leaf, &material.root_cas))
     }
 
     /// Returns whether `intermediate` signed the local certificate.
-    pub fn is_by(&self, intermediate: &Issuer) -> bool {
-        let material = self.shared.material();
+    pub fn is_signed_by(&self, intermediate: &IntermediateCa) -> bool {
+        let material = self.live.material();
         let leaf = material.certified.cert.first();
         leaf.is_some_and(|leaf| certificate::is_signed_by_any(leaf, &[intermediate.certificate()]))
     }
@@ -186,28 +186,28 @@ impl Credentials {
     ///
     /// # Errors
     /// Fails if the CRL is malformed or no trusted CA signed it.
-    pub fn revoke(&self, crl: &[u8]) -> Result<bool, RevocationError> {
-        let crl = self.examine(crl)?;
-        Ok(self.shared.revoke(crl))
+    pub fn add_crl(&self, crl: &[u8]) -> Result<bool, RevocationError> {
+        let crl = self.verify_crl(crl)?;
+        Ok(self.live.add_crl(crl))
     }
 
     /// Returns the installed CRLs that the fleet-wide intermediate CA signed.
-    pub fn lists_by_issuers(&self) -> Vec<Arc<RevocationList>> {
-        let root_ids = AuthorityId::all(&self.shared.material().authorities);
+    pub fn intermediate_ca_crls(&self) -> Vec<Arc<RevocationList>> {
+        let root_ids = CaId::from_certificates(&self.live.material().root_cas);
         let revocations = self.revocations();
         let lists = revocations.lists();
-        let lists = lists.filter(|list| !root_ids.contains(list.authority()));
+        let lists = lists.filter(|list| !root_ids.contains(list.signer()));
         lists.cloned().collect()
     }
 
     /// Replaces the set of removed nodes. Each node is treated as revoked, with the given time as its cutoff.
-    pub fn shut_out(&self, removed: BTreeMap<NodeId, Timestamp>) {
-        self.shared.shut_out(removed);
+    pub fn set_removed_nodes(&self, removed: BTreeMap<NodeId, Timestamp>) {
+        self.live.set_removed_nodes(removed);
     }
 
     /// Returns the revocations currently in force.
     pub fn revocations(&self) -> Arc<Revocations> {
-        self.shared.revocations()
+        self.live.revocations()
     }
 
     /// Verifies that `certificate` belongs to a user of this fleet, is currently valid and is not revoked. This does
@@ -215,31 +215,31 @@ impl Credentials {
     ///
     /// # Errors
     /// Returns the reason for rejecting the certificate.
-    pub fn vouch_for_person(&self, certificate: &CertificateDer<'_>) -> Result<Identity, Refusal> {
-        self.vouch_at(certificate, UnixTime::now())
+    pub fn verify_user_certificate(&self, certificate: &CertificateDer<'_>) -> Result<Identity, TlsRejection> {
+        self.verify_user_certificate_at(certificate, UnixTime::now())
     }
 
-    fn vouch_at(
+    fn verify_user_certificate_at(
         &self,
         certificate: &CertificateDer<'_>,
         at: UnixTime,
-    ) -> Result<Identity, Refusal> {
-        let identity = self.shared.check_client(certificate, &[], at);
-        let identity = identity.map_err(|error| Refusal::of(&error))?;
+    ) -> Result<Identity, TlsRejection> {
+        let identity = self.live.verify_client(certificate, &[], at);
+        let identity = identity.map_err(|error| TlsRejection::from_tls_error(&error))?;
         match identity.principal {
-            Principal::Person { .. } => Ok(identity),
-            Principal::Node(_) => Err(Refusal::Unusable {
+            Principal::User { .. } => Ok(identity),
+            Principal::Node(_) => Err(TlsRejection::Unusable {
                 reason: "expected a user certificate, found a node certificate".to_owned(),
             }),
         }
     }
 
     /// Returns the SHA-256 digest of the root CA certificate (DER) to which the local certificate chains.
-    pub fn authority_digest(&self) -> Option<Digest> {
-        let material = self.shared.material();
+    pub fn root_ca_digest(&self) -> Option<Digest> {
+        let material = self.live.material();
         let (leaf, intermediates) = material.certified.cert.split_first()?;
         let verify_against = |ca: &&CertificateDer<'static>| {
-            let root_store = roots(std::slice::from_ref(ca), &self.files.ca).ok()?;
+            let root_store = root_store(std::slice::from_ref(ca), &self.files.ca).ok()?;
             let verifier = rustls::server::WebPkiClientVerifier::builder_with_provider(
                 Arc::new(root_store),
                 provider(),
@@ -249,43 +249,43 @@ impl Credentials {
                 .verify_client_cert(leaf, intermediates, UnixTime::now())
                 .ok()
         };
-        let mut cas = material.authorities.iter();
+        let mut cas = material.root_cas.iter();
         let ca = cas.find(|ca| verify_against(ca).is_some())?;
         Some(Digest::of(ca.as_ref()))
     }
 
     /// Returns the trusted root CAs as PEM, for joining nodes.
-    pub fn authorities_pem(&self) -> String {
-        let material = self.shared.material();
-        let cas = material.authorities.iter();
+    pub fn root_cas_pem(&self) -> String {
+        let material = self.live.material();
+        let cas = material.root_cas.iter();
         cas
             .map(|der| certificate::to_pem("CERTIFICATE", der))
             .collect()
     }
 
     /// Returns whether a trusted root CA signed `intermediate` and it is not revoked.
-    pub fn vouch_for_issuer(&self, intermediate: &Issuer) -> bool {
-        let root_cas = &self.shared.material().authorities;
+    pub fn trusts_intermediate_ca(&self, intermediate: &IntermediateCa) -> bool {
+        let root_cas = &self.live.material().root_cas;
         certificate::is_signed_by_any(&intermediate.certificate(), root_cas)
-            && !self.revocations().is_revoked(&intermediate.facts().revocable())
+            && !self.revocations().is_revoked(&intermediate.details().revocation_key())
     }
 
-    pub(crate) fn shared(&self) -> Arc<LiveCredentials> {
-        Arc::clone(&self.shared)
+    pub(crate) fn live(&self) -> Arc<LiveCredentials> {
+        Arc::clone(&self.live)
     }
 
     /// Returns the public key fingerprints of the trusted root CAs, starting with the CA to which the local certificate
     /// chains. A CA keeps its fingerprint when its certificate is reissued.
-    pub fn authority_marks(&self) -> Vec<String> {
-        let material = self.shared.material();
+    pub fn root_ca_fingerprints(&self) -> Vec<String> {
+        let material = self.live.material();
         // Finding the local certificate's CA requires signature checks, so skip it in the usual case of a single CA.
-        let has_several = material.authorities.len() > 1;
-        let own_digest = has_several.then(|| self.authority_digest()).flatten();
-        let cas = material.authorities.iter().zip(&material.roots.roots);
+        let has_several = material.root_cas.len() > 1;
+        let own_digest = has_several.then(|| self.root_ca_digest()).flatten();
+        let cas = material.root_cas.iter().zip(&material.roots.roots);
         let fingerprints = cas.map(|(certificate, root)| {
             let is_own = Some(Digest::of(certificate.as_ref())) == own_digest;
             let key = Digest::of(&root.subject_public_key_info).to_string();
-            (!is_own, key.chars().take(MARK_LEN).collect())
+            (!is_own, key.chars().take(FINGERPRINT_LEN).collect())
         });
         let mut fingerprints: Vec<(bool, String)> = fingerprints.collect();
         fingerprints.sort_by_key(|(is_other, _)| *is_other);
@@ -296,13 +296,13 @@ impl Credentials {
     ///
     /// # Errors
     /// Returns the reason for rejecting the certificate, prefixed with the file name.
-    pub fn vouch_for_holder_in(
+    pub fn verify_token_owner_file(
         &self,
         file: &Path,
     ) -> Result<(Identity, CertificateDer<'static>), String> {
         let with_path = |message: String| format!("{}: {message}", file.display());
         let pem = fs::read_to_string(file).map_err(|error| with_path(error.to_string()))?;
-        self.vouch_for_holder(&pem).map_err(with_path)
+        self.verify_token_owner(&pem).map_err(with_path)
     }
 
     /// Verifies the user who owns a token or access key, given their certificate as the first one in `pem`. Returns
@@ -313,15 +313,15 @@ impl Credentials {
     ///
     /// # Errors
     /// Returns the reason for rejecting the certificate, with a remedy.
-    pub fn vouch_for_holder(
+    pub fn verify_token_owner(
         &self,
         pem: &str,
     ) -> Result<(Identity, CertificateDer<'static>), String> {
         let leaf = CertificateDer::from_pem_slice(pem.as_bytes());
         let leaf = leaf.map_err(|_| "no PEM certificate found".to_owned())?;
-        let verified = match (self.vouch_for_person(&leaf), self.stand_in(&leaf)) {
-            (Err(Refusal::Expired), Some(substitute)) => {
-                let identity = self.vouch_for_person(&substitute);
+        let verified = match (self.verify_user_certificate(&leaf), self.substitute_for_expired(&leaf)) {
+            (Err(TlsRejection::Expired), Some(substitute)) => {
+                let identity = self.verify_user_certificate(&substitute);
                 identity.map(|identity| (identity, substitute))
             }
             (identity, _) => identity.map(|identity| (identity, leaf)),
@@ -331,30 +331,30 @@ impl Credentials {
 
     /// Issues a one-day substitute for an expired certificate that passes verification as of the start of its validity
     /// period.
-    fn stand_in(&self, expired: &CertificateDer<'_>) -> Option<CertificateDer<'static>> {
-        let details = certificate::facts(expired).ok()?;
+    fn substitute_for_expired(&self, expired: &CertificateDer<'_>) -> Option<CertificateDer<'static>> {
+        let details = certificate::parse_der(expired).ok()?;
         if details.not_after > Timestamp::now() {
             return None;
         }
         let not_before = Duration::from_secs(details.not_before.as_second().try_into().ok()?);
-        self.vouch_at(expired, UnixTime::since_unix_epoch(not_before))
+        self.verify_user_certificate_at(expired, UnixTime::since_unix_epoch(not_before))
             .ok()?;
-        let intermediate = self.issuer.lock();
+        let intermediate = self.intermediate_ca.lock();
         let request = IssueRequest {
             held_since: Some(details.held_since),
-            ..IssueRequest::like(&details, A_DAY).ok()?
+            ..IssueRequest::renewal_of(&details, SUBSTITUTE_VALIDITY).ok()?
         };
         // The private key is discarded: the substitute only identifies the user in requests that a node makes on their
         // behalf.
-        let key = KeyRequest::make().ok()?;
+        let key = SigningRequest::generate().ok()?;
         let intermediate = intermediate.as_ref()?;
-        let chain = intermediate.certify(key.request(), &request, SystemTime::now());
+        let chain = intermediate.sign_csr(key.csr(), &request, SystemTime::now());
         CertificateDer::from_pem_slice(chain.ok()?.as_bytes()).ok()
     }
 
     /// Returns the configuration for HTTP listeners: TLS 1.3, HTTP/1.1 and an optional client certificate.
-    pub(crate) fn visitor_config(&self) -> Result<Arc<ServerConfig>, CredentialsError> {
-        let mut config = self.listening(ClientRules::for_visitors(self.shared()))?;
+    pub(crate) fn http_server_config(&self) -> Result<Arc<ServerConfig>, CredentialsError> {
+        let mut config = self.base_server_config(ClientVerifier::optional(self.live()))?;
         config.alpn_protocols = vec![HTTP_1.to_vec()];
         Ok(Arc::new(config))
     }
@@ -364,17 +364,17 @@ impl Credentials {
     /// # Errors
     /// Fails if rustls rejects the certificate or key.
     pub fn server_config(&self) -> Result<Arc<ServerConfig>, CredentialsError> {
-        let mut config = self.listening(ClientRules::new(self.shared()))?;
+        let mut config = self.base_server_config(ClientVerifier::new(self.live()))?;
         config.alpn_protocols = vec![HTTP_2.to_vec()];
         Ok(Arc::new(config))
     }
 
-    fn listening(&self, verifier: ClientRules) -> Result<ServerConfig, CredentialsError> {
+    fn base_server_config(&self, verifier: ClientVerifier) -> Result<ServerConfig, CredentialsError> {
         let mut config = ServerConfig::builder_with_provider(provider())
             .with_protocol_versions(&[&rustls::version::TLS13])
             .map_err(|error| self.tls_error(&error))?
             .with_client_cert_verifier(Arc::new(verifier))
-            .with_cert_resolver(Arc::new(OwnCertificate(self.shared())));
+            .with_cert_resolver(Arc::new(CurrentCertResolver(self.live())));
         // Disable resumption: a resumed session skips certificate verification, so it would outlive a revocation.
         config.session_storage = Arc::new(rustls::server::NoServerSessionStorage {});
         config.send_tls13_tickets = 0;
@@ -385,14 +385,14 @@ impl Credentials {
     ///
     /// # Errors
     /// Fails if rustls rejects the certificate or key.
-    pub fn client_config(&self, expected: Expected) -> Result<Arc<ClientConfig>, CredentialsError> {
-        let verifier = ServerRules::new(self.shared(), expected);
+    pub fn client_config(&self, expected: ExpectedPeer) -> Result<Arc<ClientConfig>, CredentialsError> {
+        let verifier = ServerVerifier::new(self.live(), expected);
         let mut config = ClientConfig::builder_with_provider(provider())
             .with_protocol_versions(&[&rustls::version::TLS13])
             .map_err(|error| self.tls_error(&error))?
             .dangerous()
             .with_custom_certificate_verifier(Arc::new(verifier))
-            .with_client_cert_resolver(Arc::new(OwnCertificate(self.shared())));
+            .with_client_cert_resolver(Arc::new(CurrentCertResolver(self.live())));
         config.alpn_protocols = vec![HTTP_2.to_vec()];
         // Authenticate every connection in full, so that a replaced certificate takes effect immediately.
         config.resumption = rustls::client::Resumption::disabled();

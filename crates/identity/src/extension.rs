@@ -58,7 +58,7 @@ impl Extension {
     }
 
     /// Returns the tag of the `extensions` field in the enclosing certificate or CRL (RFC 5280 sections 4.1 and 5.1).
-    fn place(self) -> Tag {
+    fn extensions_tag(self) -> Tag {
         match self {
             Self::RevokedHolders => Tag::context(0),
             Self::HeldSince | Self::PortableHeldSince => Tag::context(3),
@@ -67,9 +67,9 @@ impl Extension {
 }
 
 #[derive(Debug, thiserror::Error)]
-pub enum AddError {
+pub enum AddExtensionError {
     #[error("cannot add an extension to malformed DER: {0}")]
-    Form(#[from] yasna::ASN1Error),
+    Malformed(#[from] yasna::ASN1Error),
     #[error(transparent)]
     Sign(#[from] rcgen::Error),
 }
@@ -80,8 +80,8 @@ pub(crate) fn add(
     extension: Extension,
     value: impl FnOnce(DERWriter<'_>),
     key: &KeyPair,
-) -> Result<Vec<u8>, AddError> {
-    let tag = extension.place();
+) -> Result<Vec<u8>, AddExtensionError> {
+    let tag = extension.extensions_tag();
     // The structure is (body, algorithm, signature), and the extensions are the body's last field.
     let (mut fields, algorithm) = parse_der(signed, |reader| {
         reader.read_sequence(|parts| {

@@ -13,16 +13,16 @@ use tonic_health::pb::HealthCheckRequest;
 use tonic_health::pb::health_client::HealthClient;
 
 use crate::accept::{Caller, HandshakeCounts, Incoming};
-use crate::authority::{Authority, IssueRequest};
+use crate::root_ca::{RootCa, IssueRequest};
 use crate::connect::{ConnectError, connect, connect_lazy};
 use crate::credentials::{Credentials, CredentialsError, IdentityFiles};
-use crate::principal::{PersonName, Principal, Role};
-use crate::verify::{Expected, Refusal};
+use crate::principal::{UserName, Principal, Role};
+use crate::verify::{ExpectedPeer, TlsRejection};
 
 const YEAR: Duration = Duration::from_secs(366 * 24 * 3600);
 
-pub(crate) fn authority(fleet: &str) -> Authority {
-    Authority::create(FleetName::new(fleet).unwrap()).unwrap()
+pub(crate) fn root_ca(fleet: &str) -> RootCa {
+    RootCa::create(FleetName::new(fleet).unwrap()).unwrap()
 }
 
 pub(crate) fn node(name: &str) -> Principal {
@@ -30,14 +30,14 @@ pub(crate) fn node(name: &str) -> Principal {
 }
 
 pub(crate) fn ada() -> Principal {
-    Principal::Person {
-        name: PersonName::new("ada").unwrap(),
+    Principal::User {
+        name: UserName::new("ada").unwrap(),
         role: Role::Admin,
     }
 }
 
 pub(crate) fn issue_at(
-    ca: &Authority,
+    ca: &RootCa,
     principal: Principal,
     now: SystemTime,
 ) -> Credentials {
@@ -53,29 +53,29 @@ pub(crate) fn issue_at(
     Credentials::from_pem(pem, &IdentityFiles::from_directory("test".as_ref()), now).unwrap()
 }
 
-pub(crate) fn issue(ca: &Authority, principal: Principal) -> Credentials {
+pub(crate) fn issue(ca: &RootCa, principal: Principal) -> Credentials {
     issue_at(ca, principal, SystemTime::now())
 }
 
-pub(crate) struct Serving {
+pub(crate) struct TestServer {
     pub(crate) address: SocketAddr,
     pub(crate) counts: Arc<HandshakeCounts>,
     task: JoinHandle<()>,
 }
 
-impl Drop for Serving {
+impl Drop for TestServer {
     fn drop(&mut self) {
         self.task.abort();
     }
 }
 
-pub(crate) async fn serve(credentials: &Credentials) -> Serving {
-    serve_with(credentials, name_the_caller).await
+pub(crate) async fn serve(credentials: &Credentials) -> TestServer {
+    serve_with(credentials, echo_user_name).await
 }
 
 type Interceptor = fn(tonic::Request<()>) -> Result<tonic::Request<()>, tonic::Status>;
 
-pub(crate) async fn serve_with(credentials: &Credentials, interceptor: Interceptor) -> Serving {
+pub(crate) async fn serve_with(credentials: &Credentials, interceptor: Interceptor) -> TestServer {
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let incoming = Incoming::new(listener, credentials).unwrap();
     let (address, counts) = (incoming.local_addr(), incoming.counts());
@@ -89,7 +89,7 @@ pub(crate) async fn serve_with(credentials: &Credentials, interceptor: Intercept
             .serve_with_incoming(incoming)
             .await;
     });
-    Serving {
+    TestServer {
         address,
         counts,
         task,
@@ -97,21 +97,21 @@ pub(crate) async fn serve_with(credentials: &Credentials, interceptor: Intercept
 }
 
 /// Rejects each user's request with the user's name as the message, to show which identity a service sees.
-fn name_the_caller(request: tonic::Request<()>) -> Result<tonic::Request<()>, tonic::Status> {
+fn echo_user_name(request: tonic::Request<()>) -> Result<tonic::Request<()>, tonic::Status> {
     let caller = request.extensions().get::<Caller>().unwrap();
     match caller.identity.principal {
         Principal::Node(_) => Ok(request),
-        Principal::Person { .. } => Err(tonic::Status::permission_denied(
+        Principal::User { .. } => Err(tonic::Status::permission_denied(
             caller.identity.principal.to_string(),
         )),
     }
 }
 
 /// Makes a connection that must fail, and returns the error and the server's count of accepted handshakes.
-async fn refusal(
+async fn connect_error(
     client: &Credentials,
     server: &Credentials,
-    expected: Expected,
+    expected: ExpectedPeer,
 ) -> (ConnectError, u64) {
     let test_server = serve(server).await;
     let error = connect(client, &test_server.address.to_string(), expected)
@@ -122,11 +122,11 @@ async fn refusal(
 
 #[tokio::test]
 async fn nodes_and_users_are_accepted_and_identified() {
-    let ca = authority("shop");
+    let ca = root_ca("shop");
     let test_server = serve(&issue(&ca, node("lb1"))).await;
     let target = test_server.address.to_string();
 
-    let connection = connect(&issue(&ca, node("lb2")), &target, Expected::AnyNode)
+    let connection = connect(&issue(&ca, node("lb2")), &target, ExpectedPeer::AnyNode)
         .await
         .unwrap();
     assert_eq!(connection.peer.principal, node("lb1"));
@@ -135,7 +135,7 @@ async fn nodes_and_users_are_accepted_and_identified() {
         .await
         .unwrap();
 
-    let connection = connect(&issue(&ca, ada()), &target, Expected::AnyNode)
+    let connection = connect(&issue(&ca, ada()), &target, ExpectedPeer::AnyNode)
         .await
         .unwrap();
     let status = HealthClient::new(connection.channel)
@@ -148,18 +148,18 @@ async fn nodes_and_users_are_accepted_and_identified() {
 
 #[tokio::test]
 async fn client_rejects_server_from_another_ca() {
-    let (local, foreign) = (authority("shop"), authority("shop"));
-    let (error, accepted) = refusal(
+    let (local, foreign) = (root_ca("shop"), root_ca("shop"));
+    let (error, accepted) = connect_error(
         &issue(&foreign, node("lb2")),
         &issue(&local, node("lb1")),
-        Expected::AnyNode,
+        ExpectedPeer::AnyNode,
     )
     .await;
     assert!(
         matches!(
             &error,
-            ConnectError::RefusedByUs {
-                refusal: Refusal::OtherAuthority,
+            ConnectError::RejectedLocally {
+                refusal: TlsRejection::UnknownCa,
                 ..
             }
         ),
@@ -170,7 +170,7 @@ async fn client_rejects_server_from_another_ca() {
 
 #[tokio::test]
 async fn client_from_another_ca_learns_why_it_is_rejected() {
-    let (local, foreign) = (authority("shop"), authority("shop"));
+    let (local, foreign) = (root_ca("shop"), root_ca("shop"));
     // The client trusts the server's CA, but its own certificate comes from another CA.
     let issued = foreign.issue(&IssueRequest::new(node("lb2"))).unwrap();
     let mut both_cas = local.certificate_pem().to_owned();
@@ -178,12 +178,12 @@ async fn client_from_another_ca_learns_why_it_is_rejected() {
     let pem = [both_cas.as_str(), &issued.certificate_pem, &issued.key_pem].map(str::as_bytes);
     let files = IdentityFiles::from_directory("test".as_ref());
     let client = Credentials::from_pem(pem, &files, SystemTime::now()).unwrap();
-    let (error, accepted) = refusal(&client, &issue(&local, node("lb1")), Expected::AnyNode).await;
+    let (error, accepted) = connect_error(&client, &issue(&local, node("lb1")), ExpectedPeer::AnyNode).await;
     assert!(
         matches!(
             &error,
-            ConnectError::RefusedByThem {
-                refusal: Refusal::OtherAuthority,
+            ConnectError::RejectedByPeer {
+                refusal: TlsRejection::UnknownCa,
                 ..
             }
         ),
@@ -194,7 +194,7 @@ async fn client_from_another_ca_learns_why_it_is_rejected() {
 }
 
 /// Returns credentials of the fleet `stray` that the root CA of `shop` signed.
-fn stray(shop: &Authority, principal: Principal) -> Credentials {
+fn other_fleet_credentials(shop: &RootCa, principal: Principal) -> Credentials {
     let key = rcgen::KeyPair::generate().unwrap();
     let identity = crate::Identity {
         fleet: FleetName::new("stray").unwrap(),
@@ -220,10 +220,10 @@ fn stray(shop: &Authority, principal: Principal) -> Credentials {
 
 #[tokio::test]
 async fn other_fleet_with_same_ca_is_rejected_by_both_sides() {
-    let shop = authority("shop");
-    let (local, foreign) = (issue(&shop, node("lb1")), stray(&shop, node("lb1")));
+    let shop = root_ca("shop");
+    let (local, foreign) = (issue(&shop, node("lb1")), other_fleet_credentials(&shop, node("lb1")));
 
-    let (error, accepted) = refusal(&local, &foreign, Expected::AnyNode).await;
+    let (error, accepted) = connect_error(&local, &foreign, ExpectedPeer::AnyNode).await;
     assert!(
         error.to_string().contains("TLS handshake with")
             && error.to_string().contains("another fleet, stray"),
@@ -231,18 +231,18 @@ async fn other_fleet_with_same_ca_is_rejected_by_both_sides() {
     );
     assert_eq!(accepted, 0);
 
-    let (rejection, accepted) = refusal_of_client(&foreign, &local).await;
-    assert_eq!(rejection, Refusal::NotAccepted);
+    let (rejection, accepted) = server_side_rejection(&foreign, &local).await;
+    assert_eq!(rejection, TlsRejection::NotAccepted);
     assert_eq!(accepted, 0);
 }
 
 /// Connects without verifying the server, to observe how the server rejects the client.
-async fn refusal_of_client(client: &Credentials, server: &Credentials) -> (Refusal, u64) {
+async fn server_side_rejection(client: &Credentials, server: &Credentials) -> (TlsRejection, u64) {
     let test_server = serve(server).await;
-    let mut config = (*client.client_config(Expected::AnyNode).unwrap()).clone();
+    let mut config = (*client.client_config(ExpectedPeer::AnyNode).unwrap()).clone();
     config
         .dangerous()
-        .set_certificate_verifier(Arc::new(crate::web::Anybody));
+        .set_certificate_verifier(Arc::new(crate::external_tls::NoVerification));
     let stream = TcpStream::connect(test_server.address).await.unwrap();
     let name = rustls::pki_types::ServerName::IpAddress(test_server.address.ip().into());
     let connector = tokio_rustls::TlsConnector::from(Arc::new(config));
@@ -253,15 +253,15 @@ async fn refusal_of_client(client: &Credentials, server: &Credentials) -> (Refus
         .unwrap()
         .downcast_ref::<rustls::Error>()
         .unwrap();
-    (Refusal::of(inner), test_server.counts.accepted())
+    (TlsRejection::from_tls_error(inner), test_server.counts.accepted())
 }
 
 /// Asserts that the peer rejected the connection because the local certificate is revoked.
 pub(crate) fn assert_revoked(error: &ConnectError) {
     let is_revoked = matches!(
         error,
-        ConnectError::RefusedByThem {
-            refusal: Refusal::Revoked,
+        ConnectError::RejectedByPeer {
+            refusal: TlsRejection::Revoked,
             ..
         }
     );
@@ -270,14 +270,14 @@ pub(crate) fn assert_revoked(error: &ConnectError) {
 
 #[tokio::test]
 async fn client_without_certificate_is_rejected() {
-    let shop = authority("shop");
+    let shop = root_ca("shop");
     let test_server = serve(&issue(&shop, node("lb1"))).await;
     let provider = Arc::new(rustls::crypto::aws_lc_rs::default_provider());
     let config = rustls::ClientConfig::builder_with_provider(provider)
         .with_protocol_versions(&[&rustls::version::TLS13])
         .unwrap()
         .dangerous()
-        .with_custom_certificate_verifier(Arc::new(crate::web::Anybody))
+        .with_custom_certificate_verifier(Arc::new(crate::external_tls::NoVerification))
         .with_no_client_auth();
     let stream = TcpStream::connect(test_server.address).await.unwrap();
     let name = rustls::pki_types::ServerName::IpAddress(test_server.address.ip().into());
@@ -291,17 +291,17 @@ async fn client_without_certificate_is_rejected() {
         .unwrap()
         .downcast_ref::<rustls::Error>()
         .unwrap();
-    assert_eq!(Refusal::of(inner), Refusal::Missing);
+    assert_eq!(TlsRejection::from_tls_error(inner), TlsRejection::Missing);
     assert_eq!(test_server.counts.accepted(), 0);
 }
 
 #[tokio::test]
 async fn user_cannot_act_as_server() {
-    let shop = authority("shop");
-    let (error, _) = refusal(
+    let shop = root_ca("shop");
+    let (error, _) = connect_error(
         &issue(&shop, node("lb2")),
         &issue(&shop, ada()),
-        Expected::AnyNode,
+        ExpectedPeer::AnyNode,
     )
     .await;
     assert!(
@@ -312,9 +312,9 @@ async fn user_cannot_act_as_server() {
 
 #[tokio::test]
 async fn node_cannot_impersonate_another_node() {
-    let shop = authority("shop");
-    let expected = Expected::Node(NodeId::new("lb3").unwrap());
-    let (error, _) = refusal(
+    let shop = root_ca("shop");
+    let expected = ExpectedPeer::Node(NodeId::new("lb3").unwrap());
+    let (error, _) = connect_error(
         &issue(&shop, node("lb2")),
         &issue(&shop, node("lb1")),
         expected,
@@ -330,26 +330,26 @@ async fn node_cannot_impersonate_another_node() {
 
 #[tokio::test]
 async fn expired_certificate_is_rejected_by_both_sides() {
-    let shop = authority("shop");
+    let shop = root_ca("shop");
     let fresh = issue(&shop, node("lb1"));
     let expired = issue_at(&shop, node("lb2"), SystemTime::now() - YEAR);
-    let (error, _) = refusal(&fresh, &expired, Expected::AnyNode).await;
+    let (error, _) = connect_error(&fresh, &expired, ExpectedPeer::AnyNode).await;
     assert!(
         matches!(
             &error,
-            ConnectError::RefusedByUs {
-                refusal: Refusal::Expired,
+            ConnectError::RejectedLocally {
+                refusal: TlsRejection::Expired,
                 ..
             }
         ),
         "{error}"
     );
-    let (error, _) = refusal(&expired, &fresh, Expected::AnyNode).await;
+    let (error, _) = connect_error(&expired, &fresh, ExpectedPeer::AnyNode).await;
     assert!(
         matches!(
             &error,
-            ConnectError::RefusedByThem {
-                refusal: Refusal::Expired,
+            ConnectError::RejectedByPeer {
+                refusal: TlsRejection::Expired,
                 ..
             }
         ),
@@ -359,26 +359,26 @@ async fn expired_certificate_is_rejected_by_both_sides() {
 
 #[tokio::test]
 async fn closed_port_is_reported_as_refused() {
-    let shop = authority("shop");
+    let shop = root_ca("shop");
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let target = listener.local_addr().unwrap().to_string();
     drop(listener);
     let client = issue(&shop, ada());
-    let error = connect(&client, &target, Expected::AnyNode)
+    let error = connect(&client, &target, ExpectedPeer::AnyNode)
         .await
         .unwrap_err();
     assert!(error.is_refused(), "{error}");
     // A lazy channel reports the same error inside the gRPC status.
-    let channel = connect_lazy(&client, &target, Expected::AnyNode).unwrap();
+    let channel = connect_lazy(&client, &target, ExpectedPeer::AnyNode).unwrap();
     let status = HealthClient::new(channel)
         .check(HealthCheckRequest::default())
         .await
         .unwrap_err();
     assert!(
-        ConnectError::within(&status).is_some_and(ConnectError::is_refused),
+        ConnectError::find_in(&status).is_some_and(ConnectError::is_refused),
         "{status:?}"
     );
-    let error = connect(&client, "nowhere", Expected::AnyNode)
+    let error = connect(&client, "nowhere", ExpectedPeer::AnyNode)
         .await
         .unwrap_err();
     assert!(matches!(error, ConnectError::BadTarget { .. }), "{error}");
@@ -386,7 +386,7 @@ async fn closed_port_is_reported_as_refused() {
 
 #[tokio::test]
 async fn idle_and_non_tls_connections_do_not_block_others() {
-    let shop = authority("shop");
+    let shop = root_ca("shop");
     let test_server = serve(&issue(&shop, node("lb1"))).await;
     let mut raw_connections = Vec::new();
     for _ in 0..50 {
@@ -396,7 +396,7 @@ async fn idle_and_non_tls_connections_do_not_block_others() {
         connection.write_all(b"GET / HTTP/1.1\r\n\r\n").await.unwrap();
     }
     let client = issue(&shop, ada());
-    connect(&client, &test_server.address.to_string(), Expected::AnyNode)
+    connect(&client, &test_server.address.to_string(), ExpectedPeer::AnyNode)
         .await
         .unwrap();
     assert_eq!(test_server.counts.accepted(), 1);
@@ -404,10 +404,10 @@ async fn idle_and_non_tls_connections_do_not_block_others() {
 
 #[tokio::test]
 async fn slow_http2_preface_times_out() {
-    let shop = authority("shop");
+    let shop = root_ca("shop");
     let test_server = serve(&issue(&shop, node("lb1"))).await;
     let config = issue(&shop, ada())
-        .client_config(Expected::AnyNode)
+        .client_config(ExpectedPeer::AnyNode)
         .unwrap();
     let connector = tokio_rustls::TlsConnector::from(config);
     let stream = TcpStream::connect(test_server.address).await.unwrap();
@@ -434,14 +434,14 @@ async fn slow_http2_preface_times_out() {
     assert!(start.elapsed() >= Duration::from_secs(4));
     slow_writer.abort();
     let client = issue(&shop, ada());
-    connect(&client, &test_server.address.to_string(), Expected::AnyNode)
+    connect(&client, &test_server.address.to_string(), ExpectedPeer::AnyNode)
         .await
         .unwrap();
 }
 
 #[test]
 fn invalid_credentials_errors_name_the_file() {
-    let (shop, other) = (authority("shop"), authority("shop"));
+    let (shop, other) = (root_ca("shop"), root_ca("shop"));
     let first = shop.issue(&IssueRequest::new(ada())).unwrap();
     let second = shop.issue(&IssueRequest::new(ada())).unwrap();
     let files = IdentityFiles::from_directory("/id".as_ref());

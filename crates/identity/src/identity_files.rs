@@ -14,10 +14,10 @@ use rustls::server::ParsedCertificate;
 use rustls::server::danger::ClientCertVerifier;
 use rustls::sign::CertifiedKey;
 
-use crate::authority::AuthorityError;
-use crate::certificate::{self, CertificateError, CertificateFacts};
+use crate::root_ca::CaError;
+use crate::certificate::{self, CertificateError, CertificateDetails};
 use crate::credentials::provider;
-use crate::live::Material;
+use crate::live::KeyMaterial;
 use crate::principal::Identity;
 
 /// The file next to an identity's certificate that contains the CRLs known when the identity was issued.
@@ -51,14 +51,14 @@ impl IdentityFiles {
     ///
     /// # Errors
     /// Fails if the file cannot be written.
-    pub fn save_revocations(&self, pem: &str) -> Result<(), AuthorityError> {
+    pub fn save_revocations(&self, pem: &str) -> Result<(), CaError> {
         let path = self.revocations();
         file::write(&path, pem.as_bytes(), file::PUBLIC)
-            .map_err(|source| AuthorityError::File { path, source })
+            .map_err(|source| CaError::File { path, source })
     }
 }
 
-fn unreadable(path: &Path, source: &io::Error) -> String {
+fn read_error_message(path: &Path, source: &io::Error) -> String {
     let display_path = path.display();
     match source.kind() {
         io::ErrorKind::NotFound => {
@@ -83,7 +83,7 @@ fn unreadable(path: &Path, source: &io::Error) -> String {
 #[derive(Debug, thiserror::Error)]
 #[expect(missing_docs, reason = "messages say what their fields are")]
 pub enum CredentialsError {
-    #[error("{}", unreadable(path, source))]
+    #[error("{}", read_error_message(path, source))]
     Unreadable { path: PathBuf, source: io::Error },
     #[error("{path}: {source}. Reissue it with `hafleet pki issue`")]
     Certificate {
@@ -97,7 +97,7 @@ pub enum CredentialsError {
     #[error(
         "{certificate} was not issued by the CA in {ca}: use a certificate and CA file that belong together ({reason})"
     )]
-    OtherAuthority {
+    UnknownCa {
         certificate: PathBuf,
         ca: PathBuf,
         reason: String,
@@ -120,7 +120,7 @@ pub enum CredentialsError {
 
 impl CredentialsError {
     #[expect(clippy::needless_pass_by_value, reason = "for map_err")]
-    pub(crate) fn versions(error: rustls::Error) -> Self {
+    pub(crate) fn unsupported_versions(error: rustls::Error) -> Self {
         Self::Library {
             reason: error.to_string(),
         }
@@ -132,21 +132,21 @@ pub(crate) fn verify(
     pem: [&[u8]; 3],
     files: &IdentityFiles,
     now: SystemTime,
-) -> Result<(Identity, Material), CredentialsError> {
+) -> Result<(Identity, KeyMaterial), CredentialsError> {
     let [ca, certificate, key] = pem;
-    let root_cas = certificates(ca, &files.ca)?;
-    let chain = certificates(certificate, &files.certificate)?;
+    let root_cas = parse_certificates(ca, &files.ca)?;
+    let chain = parse_certificates(certificate, &files.certificate)?;
     let key = PrivateKeyDer::from_pem_slice(key).map_err(|_| CredentialsError::NoKey {
         path: files.key.clone(),
     })?;
-    let roots = Arc::new(roots(&root_cas, &files.ca)?);
-    let (identity, details) = whom(&chain, &files.certificate)?;
-    check_time(&details, &files.certificate, now)?;
+    let roots = Arc::new(root_store(&root_cas, &files.ca)?);
+    let (identity, details) = leaf_identity(&chain, &files.certificate)?;
+    check_validity(&details, &files.certificate, now)?;
     let certified = check_key(&chain, &key, files)?;
     let verifier = check_chain(&chain, &roots, files, now)?;
-    let material = Material {
-        facts: details,
-        authorities: root_cas,
+    let material = KeyMaterial {
+        details,
+        root_cas,
         roots,
         certified,
         verifier,
@@ -154,7 +154,7 @@ pub(crate) fn verify(
     Ok((identity, material))
 }
 
-fn certificates(pem: &[u8], path: &Path) -> Result<Vec<CertificateDer<'static>>, CredentialsError> {
+fn parse_certificates(pem: &[u8], path: &Path) -> Result<Vec<CertificateDer<'static>>, CredentialsError> {
     let not_pem = || CredentialsError::Certificate {
         path: path.to_owned(),
         source: CertificateError::NotPem,
@@ -163,7 +163,7 @@ fn certificates(pem: &[u8], path: &Path) -> Result<Vec<CertificateDer<'static>>,
     parsed.ok().filter(|parsed| !parsed.is_empty()).ok_or_else(not_pem)
 }
 
-pub(crate) fn roots(
+pub(crate) fn root_store(
     root_cas: &[CertificateDer<'static>],
     path: &Path,
 ) -> Result<RootCertStore, CredentialsError> {
@@ -181,16 +181,16 @@ pub(crate) fn roots(
     Ok(roots)
 }
 
-fn whom(
+fn leaf_identity(
     chain: &[CertificateDer<'static>],
     path: &Path,
-) -> Result<(Identity, CertificateFacts), CredentialsError> {
+) -> Result<(Identity, CertificateDetails), CredentialsError> {
     let invalid = |source| CredentialsError::Certificate {
         path: path.to_owned(),
         source,
     };
     let leaf = chain.first().ok_or(CertificateError::NotPem).map_err(invalid)?;
-    let details = certificate::facts(leaf).map_err(invalid)?;
+    let details = certificate::parse_der(leaf).map_err(invalid)?;
     let identity = details
         .identity
         .clone()
@@ -199,8 +199,8 @@ fn whom(
     Ok((identity, details))
 }
 
-fn check_time(
-    details: &CertificateFacts,
+fn check_validity(
+    details: &CertificateDetails,
     path: &Path,
     now: SystemTime,
 ) -> Result<(), CredentialsError> {
@@ -246,7 +246,7 @@ fn check_chain(
     files: &IdentityFiles,
     now: SystemTime,
 ) -> Result<Arc<dyn ClientCertVerifier>, CredentialsError> {
-    let untrusted = |error: rustls::Error| CredentialsError::OtherAuthority {
+    let untrusted = |error: rustls::Error| CredentialsError::UnknownCa {
         certificate: files.certificate.clone(),
         ca: files.ca.clone(),
         reason: error.to_string(),

@@ -42,46 +42,46 @@
 
 pub mod accept;
 pub mod admission;
-pub mod authority;
+pub mod root_ca;
 pub mod bundle;
 pub mod certificate;
 pub mod connect;
 pub mod credentials;
 mod extension;
 mod identity_files;
-pub mod issuer;
-pub mod joining;
+pub mod intermediate_ca;
+pub mod join;
 mod live;
 pub mod principal;
 pub mod revocation;
 pub mod sealing;
 pub mod stream;
-pub mod tally;
+pub mod event_counter;
 pub mod token;
 mod trust;
 pub mod verify;
-pub mod visitors;
-pub mod web;
+pub mod http_listener;
+pub mod external_tls;
 
 pub use accept::{Caller, HandshakeCounts, Incoming};
-pub use admission::{ConnectionLimits, Source};
-pub use authority::{Authority, AuthorityError, IssueRequest, Issued};
-pub use bundle::{Bundle, BundleError, TrafficCertificate};
-pub use certificate::CertificateFacts;
+pub use admission::{ConnectionLimits, SourceKey};
+pub use root_ca::{RootCa, CaError, IssueRequest, IssuedCertificate};
+pub use bundle::{Bundle, BundleError, BundleCertificate};
+pub use certificate::CertificateDetails;
 pub use connect::{ConnectError, Connection, connect, connect_lazy};
 pub use credentials::{
     Credentials, CredentialsError, IdentityFiles, REVOCATIONS_FILE, install_default_provider,
 };
-pub use issuer::{Issuer, KeyRequest};
-pub use joining::{JoinIncoming, Joiner, join_channel};
-pub use principal::{Identity, IdentityError, PersonName, Principal, Role};
-pub use revocation::known::Revocations;
-pub use revocation::making::RevokeRequest;
+pub use intermediate_ca::{IntermediateCa, SigningRequest};
+pub use join::{JoinIncoming, JoinPeer, join_channel};
+pub use principal::{Identity, IdentityError, UserName, Principal, Role};
+pub use revocation::merged::Revocations;
+pub use revocation::signing::RevokeRequest;
 pub use revocation::{Holder, RevocationError, RevocationList};
 pub use token::{JoinToken, TokenError};
-pub use verify::{Expected, Refusal};
-pub use visitors::{Visitor, VisitorStream, Visitors, WhichUser};
-pub use web::{WebError, WebTrust};
+pub use verify::{ExpectedPeer, TlsRejection};
+pub use http_listener::{HttpPeer, HttpStream, HttpIncoming, UidLookup};
+pub use external_tls::{ExternalTlsError, ExternalTrust};
 
 #[cfg(test)]
 mod handshake_tests;

@@ -18,19 +18,19 @@ use rustls::{RootCertStore, SignatureScheme};
 use tokio::time::Sleep;
 use tokio_util::sync::{CancellationToken, WaitForCancellationFutureOwned};
 
-use crate::certificate::{self, CertificateError, CertificateFacts, Revocable};
-use crate::issuer;
+use crate::certificate::{self, CertificateError, CertificateDetails, RevocationKey};
+use crate::intermediate_ca;
 use crate::principal::{Identity, Principal};
 use crate::revocation::RevocationList;
-use crate::revocation::known::Revocations;
-use crate::trust::Trust;
-use crate::verify::{Refusal, refuse};
+use crate::revocation::merged::Revocations;
+use crate::trust::TrustStore;
+use crate::verify::{TlsRejection, to_tls_error};
 
 /// A verified certificate, its key and the trusted root CAs.
 #[derive(Debug)]
-pub(crate) struct Material {
-    pub(crate) facts: CertificateFacts,
-    pub(crate) authorities: Vec<CertificateDer<'static>>,
+pub(crate) struct KeyMaterial {
+    pub(crate) details: CertificateDetails,
+    pub(crate) root_cas: Vec<CertificateDer<'static>>,
     pub(crate) roots: Arc<RootCertStore>,
     pub(crate) certified: Arc<CertifiedKey>,
     /// Verifies a client certificate's chain, validity period and key usage against the root CAs only.
@@ -47,41 +47,41 @@ pub(crate) struct LiveCredentials {
 
 #[derive(Debug)]
 struct State {
-    material: Arc<Material>,
+    material: Arc<KeyMaterial>,
     revocations: Arc<Revocations>,
     /// Candidate fleet-wide intermediate CAs from outside the local chain. They are not necessarily trusted.
-    heard: Vec<CertificateDer<'static>>,
+    intermediates: Vec<CertificateDer<'static>>,
     /// The trust anchors derived from the other fields.
-    trust: Arc<Trust>,
+    trust: Arc<TrustStore>,
 }
 
 impl State {
     /// Recomputes the trust anchors, and drops the CRLs of CAs that are no longer trusted.
-    fn judge(&mut self, fleet: &FleetName) {
+    fn rebuild_trust(&mut self, fleet: &FleetName) {
         let (material, revocations) = (&self.material, &self.revocations);
-        self.trust = Arc::new(Trust::new(fleet, material, &self.heard, revocations));
-        let signers = [&material.authorities, self.trust.issuers()].concat();
+        self.trust = Arc::new(TrustStore::new(fleet, material, &self.intermediates, revocations));
+        let signers = [&material.root_cas, self.trust.trusted_intermediates()].concat();
         self.revocations = Arc::new(revocations.signed_by(&signers));
     }
 }
 
 impl LiveCredentials {
-    pub(crate) fn new(fleet: FleetName, material: Material) -> Arc<Self> {
+    pub(crate) fn new(fleet: FleetName, material: KeyMaterial) -> Arc<Self> {
         let (material, revocations) = (Arc::new(material), Arc::default());
-        let trust = Trust::new(&fleet, &material, &[], &revocations);
+        let trust = TrustStore::new(&fleet, &material, &[], &revocations);
         Arc::new(Self {
             fleet,
             state: RwLock::new(State {
                 material,
                 revocations,
-                heard: Vec::new(),
+                intermediates: Vec::new(),
                 trust: Arc::new(trust),
             }),
             connections: Arc::default(),
         })
     }
 
-    pub(crate) fn material(&self) -> Arc<Material> {
+    pub(crate) fn material(&self) -> Arc<KeyMaterial> {
         Arc::clone(&self.state.read().material)
     }
 
@@ -89,53 +89,53 @@ impl LiveCredentials {
         Arc::clone(&self.state.read().revocations)
     }
 
-    pub(crate) fn trust(&self) -> Arc<Trust> {
+    pub(crate) fn trust(&self) -> Arc<TrustStore> {
         Arc::clone(&self.state.read().trust)
     }
 
-    pub(crate) fn replace(&self, material: Arc<Material>) {
+    pub(crate) fn replace(&self, material: Arc<KeyMaterial>) {
         let mut state = self.state.write();
         state.material = material;
-        state.judge(&self.fleet);
+        state.rebuild_trust(&self.fleet);
     }
 
     /// Sets the fleet-wide intermediate CAs to consider in addition to those in the local chain.
-    pub(crate) fn hear(&self, intermediates: Vec<CertificateDer<'static>>) {
+    pub(crate) fn set_intermediates(&self, intermediates: Vec<CertificateDer<'static>>) {
         let mut state = self.state.write();
-        if state.heard != intermediates {
-            state.heard = intermediates;
-            state.judge(&self.fleet);
+        if state.intermediates != intermediates {
+            state.intermediates = intermediates;
+            state.rebuild_trust(&self.fleet);
         }
     }
 
     /// Installs `crl` if it is newer than the installed CRLs or adds entries to them, and returns whether it did.
-    pub(crate) fn revoke(&self, crl: RevocationList) -> bool {
+    pub(crate) fn add_crl(&self, crl: RevocationList) -> bool {
         {
             let mut state = self.state.write();
-            let Some(merged) = state.revocations.with(crl) else {
+            let Some(merged) = state.revocations.with_list(crl) else {
                 return false;
             };
             state.revocations = Arc::new(merged);
-            state.judge(&self.fleet);
+            state.rebuild_trust(&self.fleet);
         }
-        self.cut();
+        self.close_revoked_connections();
         true
     }
 
     /// Treats each of `nodes` as revoked, with the given time as its cutoff.
-    pub(crate) fn shut_out(&self, nodes: BTreeMap<NodeId, Timestamp>) {
+    pub(crate) fn set_removed_nodes(&self, nodes: BTreeMap<NodeId, Timestamp>) {
         {
             let mut state = self.state.write();
             let revocations = Revocations::clone(&state.revocations);
-            state.revocations = Arc::new(revocations.shutting_out(nodes));
+            state.revocations = Arc::new(revocations.with_removed_nodes(nodes));
         }
-        self.cut();
+        self.close_revoked_connections();
     }
 
-    fn cut(&self) {
+    fn close_revoked_connections(&self) {
         let revocations = self.revocations();
         self.connections
-            .cut(|certificate| revocations.is_revoked(certificate));
+            .close_matching(|certificate| revocations.is_revoked(certificate));
     }
 
     /// Returns a guard that closes a connection when a certificate in the peer's `chain`, or the fleet-wide
@@ -144,17 +144,17 @@ impl LiveCredentials {
     /// A user's connection also closes when the certificate expires. A node's does not: it outlives many renewals, and
     /// closing it would turn a failed renewal into the loss of the quorum.
     pub(crate) fn guard(&self, chain: &[CertificateDer<'_>]) -> RevocationGuard {
-        let mut guard = self.connections.open(self.trust().behind(chain));
+        let mut guard = self.connections.register(self.trust().revocation_keys(chain));
         let remaining = chain.first().and_then(remaining_user_access);
         guard.expiry = remaining.map(|remaining| Box::pin(tokio::time::sleep(remaining)));
         // Catch a CRL that arrived since the handshake. `add_crl` handles later ones.
         let revocations = self.revocations();
-        guard.cut_if(|certificate| revocations.is_revoked(certificate));
+        guard.close_if(|certificate| revocations.is_revoked(certificate));
         guard
     }
 
     /// Fully verifies a client certificate and returns its identity.
-    pub(crate) fn check_client(
+    pub(crate) fn verify_client(
         &self,
         leaf: &CertificateDer<'_>,
         intermediates: &[CertificateDer<'_>],
@@ -164,38 +164,38 @@ impl LiveCredentials {
         trust
             .verifier()
             .verify_client_cert(leaf, intermediates, now)?;
-        self.member(leaf, intermediates).map_err(refuse)
+        self.verify_membership(leaf, intermediates).map_err(to_tls_error)
     }
 
     /// Returns the identity in a certificate whose signatures and validity period are already verified. Checks that it
     /// belongs to this fleet, is not revoked, and comes from a CA that may certify it.
-    pub(crate) fn member(
+    pub(crate) fn verify_membership(
         &self,
         leaf: &CertificateDer<'_>,
         intermediates: &[CertificateDer<'_>],
-    ) -> Result<Identity, Refusal> {
-        let unusable = |error: CertificateError| Refusal::Unusable {
+    ) -> Result<Identity, TlsRejection> {
+        let unusable = |error: CertificateError| TlsRejection::Unusable {
             reason: error.to_string(),
         };
-        let (identity, _) = certificate::holder(leaf).map_err(unusable)?;
+        let (identity, _) = certificate::parse_identity(leaf).map_err(unusable)?;
         if identity.fleet != self.fleet {
-            return Err(Refusal::OtherFleet {
+            return Err(TlsRejection::OtherFleet {
                 found: identity.fleet,
             });
         }
         let revocations = self.revocations();
         let chain = std::iter::once(leaf).chain(intermediates);
-        let presented = certificate::revocables(chain).map_err(unusable)?;
+        let presented = certificate::revocation_keys(chain).map_err(unusable)?;
         if presented.iter().any(|key| revocations.is_revoked(key)) {
-            return Err(Refusal::Revoked);
+            return Err(TlsRejection::Revoked);
         }
         // Comparing issuer names is enough here, because chain verification proved that the named issuer made the
         // signature. A per-node intermediate CA never has the subject of a root or fleet-wide CA, since the root CA
         // assigns subjects.
-        let may_certify_users = certificate::is_issued_by(leaf, &self.material().authorities)
-            || issuer::is_of_fleet(leaf, &self.fleet);
+        let may_certify_users = certificate::is_issued_by(leaf, &self.material().root_cas)
+            || intermediate_ca::is_issued_by_fleet_ca(leaf, &self.fleet);
         match identity.principal {
-            Principal::Person { .. } if !may_certify_users => Err(Refusal::NotByAuthority {
+            Principal::User { .. } if !may_certify_users => Err(TlsRejection::UserFromNodeCa {
                 found: identity.principal,
             }),
             _ => Ok(identity),
@@ -205,7 +205,7 @@ impl LiveCredentials {
 
 /// Returns the time until `leaf` expires, if it is a user's certificate.
 fn remaining_user_access(leaf: &CertificateDer<'_>) -> Option<Duration> {
-    let details = certificate::facts(leaf).ok()?;
+    let details = certificate::parse_der(leaf).ok()?;
     let is_user = details.identity?.node_id().is_none();
     let remaining = Duration::try_from(details.not_after.duration_since(Timestamp::now()));
     is_user.then(|| remaining.unwrap_or_default())
@@ -213,15 +213,15 @@ fn remaining_user_access(leaf: &CertificateDer<'_>) -> Option<Duration> {
 
 /// Resolves the current local certificate for each handshake.
 #[derive(Debug)]
-pub(crate) struct OwnCertificate(pub(crate) Arc<LiveCredentials>);
+pub(crate) struct CurrentCertResolver(pub(crate) Arc<LiveCredentials>);
 
-impl ResolvesServerCert for OwnCertificate {
+impl ResolvesServerCert for CurrentCertResolver {
     fn resolve(&self, _: ClientHello<'_>) -> Option<Arc<CertifiedKey>> {
         Some(Arc::clone(&self.0.material().certified))
     }
 }
 
-impl ResolvesClientCert for OwnCertificate {
+impl ResolvesClientCert for CurrentCertResolver {
     fn resolve(&self, _: &[&[u8]], _: &[SignatureScheme]) -> Option<Arc<CertifiedKey>> {
         Some(Arc::clone(&self.0.material().certified))
     }
@@ -239,29 +239,29 @@ pub(crate) struct OpenConnections {
 
 #[derive(Debug, Default)]
 struct Table {
-    next: u64,
-    open: HashMap<u64, (Vec<Revocable>, CancellationToken)>,
+    next_id: u64,
+    open: HashMap<u64, (Vec<RevocationKey>, CancellationToken)>,
 }
 
 impl OpenConnections {
-    pub(crate) fn open(self: &Arc<Self>, certificates: Vec<Revocable>) -> RevocationGuard {
+    pub(crate) fn register(self: &Arc<Self>, certificates: Vec<RevocationKey>) -> RevocationGuard {
         let token = CancellationToken::new();
         let mut table = self.table.lock();
-        let id = table.next;
-        table.next += 1;
+        let id = table.next_id;
+        table.next_id += 1;
         table.open.insert(id, (certificates.clone(), token.clone()));
         RevocationGuard {
             id,
             connections: Arc::clone(self),
             certificates,
-            cut: Box::pin(token.clone().cancelled_owned()),
+            closed: Box::pin(token.clone().cancelled_owned()),
             token,
             expiry: None,
         }
     }
 
     /// Closes every connection that has a certificate matching `predicate`.
-    pub(crate) fn cut(&self, predicate: impl Fn(&Revocable) -> bool) {
+    pub(crate) fn close_matching(&self, predicate: impl Fn(&RevocationKey) -> bool) {
         for (certificates, token) in self.table.lock().open.values() {
             if certificates.iter().any(&predicate) {
                 token.cancel();
@@ -275,42 +275,42 @@ impl OpenConnections {
 pub(crate) struct RevocationGuard {
     id: u64,
     connections: Arc<OpenConnections>,
-    certificates: Vec<Revocable>,
+    certificates: Vec<RevocationKey>,
     token: CancellationToken,
-    cut: Pin<Box<WaitForCancellationFutureOwned>>,
+    closed: Pin<Box<WaitForCancellationFutureOwned>>,
     /// Fires when the peer's certificate expires.
     expiry: Option<Pin<Box<Sleep>>>,
 }
 
 impl RevocationGuard {
     /// Closes this connection if it has a certificate matching `predicate`.
-    pub(crate) fn cut_if(&self, predicate: impl Fn(&Revocable) -> bool) {
+    pub(crate) fn close_if(&self, predicate: impl Fn(&RevocationKey) -> bool) {
         if self.certificates.iter().any(predicate) {
             self.token.cancel();
         }
     }
 
     /// Resolves to an error once the connection must close.
-    pub(crate) fn poll_cut(&mut self, context: &mut Context<'_>) -> Poll<std::io::Error> {
+    pub(crate) fn poll_closed(&mut self, context: &mut Context<'_>) -> Poll<std::io::Error> {
         if let Some(expiry) = &mut self.expiry
             && expiry.as_mut().poll(context).is_ready()
         {
             self.token.cancel();
         }
-        self.cut.as_mut().poll(context).map(|()| broken())
+        self.closed.as_mut().poll(context).map(|()| closed_error())
     }
 
     /// Returns an error if the connection must close.
     pub(crate) fn check(&self) -> std::io::Result<()> {
         if self.token.is_cancelled() {
-            Err(broken())
+            Err(closed_error())
         } else {
             Ok(())
         }
     }
 }
 
-fn broken() -> std::io::Error {
+fn closed_error() -> std::io::Error {
     std::io::Error::new(
         std::io::ErrorKind::ConnectionAborted,
         "the peer's certificate has been revoked or has expired",

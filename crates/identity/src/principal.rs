@@ -53,7 +53,7 @@ impl FromStr for Role {
     fn from_str(text: &str) -> Result<Self, IdentityError> {
         let role = Self::ALL.into_iter().find(|role| role.as_str() == text);
         role.ok_or_else(|| IdentityError::UnknownRole {
-            found: shorten(text),
+            found: truncate(text),
         })
     }
 }
@@ -61,9 +61,9 @@ impl FromStr for Role {
 /// The name of a user, who can be a human or automation: 1 to 63 characters from A-Z, a-z, 0-9, '.', '_' and '-',
 /// starting with a letter or digit.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Hash)]
-pub struct PersonName(String);
+pub struct UserName(String);
 
-impl PersonName {
+impl UserName {
     /// Validates `text` as a user name.
     ///
     /// # Errors
@@ -78,8 +78,8 @@ impl PersonName {
         if has_valid_start && text.len() <= MAX_NAME_LEN && text.chars().all(is_allowed) {
             return Ok(Self(text));
         }
-        Err(IdentityError::BadPersonName {
-            found: shorten(&text),
+        Err(IdentityError::BadUserName {
+            found: truncate(&text),
         })
     }
 
@@ -88,7 +88,7 @@ impl PersonName {
     }
 }
 
-impl FromStr for PersonName {
+impl FromStr for UserName {
     type Err = IdentityError;
 
     fn from_str(text: &str) -> Result<Self, IdentityError> {
@@ -96,7 +96,7 @@ impl FromStr for PersonName {
     }
 }
 
-impl fmt::Display for PersonName {
+impl fmt::Display for UserName {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.pad(&self.0)
     }
@@ -107,8 +107,8 @@ impl fmt::Display for PersonName {
 pub enum Principal {
     Node(NodeId),
     /// A human, or automation such as a CI job.
-    Person {
-        name: PersonName,
+    User {
+        name: UserName,
         role: Role,
     },
 }
@@ -117,7 +117,7 @@ impl fmt::Display for Principal {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Self::Node(id) => write!(f, "node {id}"),
-            Self::Person { name, role } => write!(f, "{name} ({role})"),
+            Self::User { name, role } => write!(f, "{name} ({role})"),
         }
     }
 }
@@ -136,7 +136,7 @@ pub enum IdentityError {
     #[error(
         "{found:?} is not an identity; expected spiffe://FLEET/node/ID or spiffe://FLEET/person/ROLE/NAME"
     )]
-    BadForm { found: String },
+    Malformed { found: String },
     /// The fleet name or node ID is invalid.
     #[error(transparent)]
     BadName(#[from] hafleet_model::NameError),
@@ -146,7 +146,7 @@ pub enum IdentityError {
         "invalid user name {found:?}; use 1 to {MAX_NAME_LEN} characters from A-Z, a-z, 0-9, '.', \
          '_' and '-', starting with a letter or digit"
     )]
-    BadPersonName { found: String },
+    BadUserName { found: String },
 }
 
 impl Identity {
@@ -161,7 +161,7 @@ impl Identity {
     pub fn node_id(&self) -> Option<&NodeId> {
         match &self.principal {
             Principal::Node(id) => Some(id),
-            Principal::Person { .. } => None,
+            Principal::User { .. } => None,
         }
     }
 
@@ -169,7 +169,7 @@ impl Identity {
     pub fn to_uri(&self) -> String {
         match &self.principal {
             Principal::Node(id) => format!("spiffe://{}/node/{id}", self.fleet),
-            Principal::Person { name, role } => {
+            Principal::User { name, role } => {
                 format!("spiffe://{}/person/{role}/{name}", self.fleet)
             }
         }
@@ -177,7 +177,7 @@ impl Identity {
 
     /// Returns the SPIFFE ID for a temporary certificate, or `None` for a node.
     pub(crate) fn to_temporary_uri(&self) -> Option<String> {
-        let Principal::Person { name, role } = &self.principal else {
+        let Principal::User { name, role } = &self.principal else {
             return None;
         };
         Some(format!("spiffe://{}/{TEMPORARY}/{role}/{name}", self.fleet))
@@ -193,17 +193,17 @@ impl Identity {
     /// # Errors
     /// Fails if `uri` has an unknown form or an invalid segment.
     pub fn from_uri(uri: &str) -> Result<Self, IdentityError> {
-        let malformed = || IdentityError::BadForm {
-            found: shorten(uri),
+        let malformed = || IdentityError::Malformed {
+            found: truncate(uri),
         };
         let rest = uri.strip_prefix("spiffe://").ok_or_else(malformed)?;
         let mut parts = rest.split('/');
         let fleet = FleetName::new(parts.next().ok_or_else(malformed)?)?;
         let principal = match (parts.next(), parts.next(), parts.next(), parts.next()) {
             (Some("node"), Some(id), None, None) => Principal::Node(NodeId::new(id)?),
-            (Some("person" | TEMPORARY), Some(role), Some(name), None) => Principal::Person {
+            (Some("person" | TEMPORARY), Some(role), Some(name), None) => Principal::User {
                 role: role.parse()?,
-                name: PersonName::new(name)?,
+                name: UserName::new(name)?,
             },
             _ => return Err(malformed()),
         };
@@ -217,7 +217,7 @@ impl fmt::Display for Identity {
     }
 }
 
-fn shorten(text: &str) -> String {
+fn truncate(text: &str) -> String {
     text.chars().take(160).collect()
 }
 

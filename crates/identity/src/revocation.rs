@@ -8,8 +8,8 @@
 //! operator forgot to reissue it.
 
 pub mod holder;
-pub mod known;
-pub(crate) mod making;
+pub mod merged;
+pub(crate) mod signing;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
@@ -35,22 +35,22 @@ pub const MAX_LIST_LEN: usize = 8 * 1024 * 1024;
 /// A CA's ID: a hexadecimal prefix of the SHA-256 digest of its public key. The subject is not unique, because a
 /// fleet's CAs share it.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Hash)]
-pub struct AuthorityId(String);
+pub struct CaId(String);
 
-impl AuthorityId {
+impl CaId {
     pub fn as_str(&self) -> &str {
         &self.0
     }
 
     /// Returns the IDs of `cas`, skipping malformed certificates.
-    pub(crate) fn all(cas: &[CertificateDer<'_>]) -> Vec<Self> {
+    pub(crate) fn from_certificates(cas: &[CertificateDer<'_>]) -> Vec<Self> {
         let parsed = cas
             .iter()
             .filter_map(|der| X509Certificate::from_der(der.as_ref()).ok());
-        parsed.map(|(_, ca)| Self::of(&ca)).collect()
+        parsed.map(|(_, ca)| Self::from_certificate(&ca)).collect()
     }
 
-    pub(crate) fn of(certificate: &X509Certificate<'_>) -> Self {
+    pub(crate) fn from_certificate(certificate: &X509Certificate<'_>) -> Self {
         let digest =
             aws_lc_rs::digest::digest(&aws_lc_rs::digest::SHA256, certificate.public_key().raw);
         let digits = HEXLOWER.encode(digest.as_ref());
@@ -58,7 +58,7 @@ impl AuthorityId {
     }
 }
 
-impl fmt::Display for AuthorityId {
+impl fmt::Display for CaId {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.pad(&self.0)
     }
@@ -69,7 +69,7 @@ pub enum RevocationError {
     #[error(
         "not a certificate revocation list (PEM section X509 CRL); create one with `hafleet pki revoke`"
     )]
-    NotAList,
+    NotACrl,
     #[error("the certificate revocation list is not signed by a CA of this fleet")]
     NotSigned,
     #[error(
@@ -89,7 +89,7 @@ pub enum RevocationError {
 
 /// A CRL entry for one certificate.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Revoked {
+pub struct RevokedCertificate {
     pub serial: Serial,
     /// The revocation time.
     pub at: Timestamp,
@@ -98,9 +98,9 @@ pub struct Revoked {
 /// A CRL with a verified signature.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct RevocationList {
-    authority: AuthorityId,
+    signer: CaId,
     number: u64,
-    revoked: Vec<Revoked>,
+    revoked: Vec<RevokedCertificate>,
     holders: BTreeMap<Holder, Timestamp>,
     digest: Digest,
     der: Vec<u8>,
@@ -111,7 +111,7 @@ impl RevocationList {
     ///
     /// # Errors
     /// Fails if the CRL is malformed or too long, or has another signer.
-    pub fn verified(
+    pub fn verify(
         crl: &[u8],
         cas: &[CertificateDer<'_>],
     ) -> Result<Self, RevocationError> {
@@ -123,28 +123,28 @@ impl RevocationList {
             Err(_) => crl.to_vec(),
         };
         let (rest, parsed) =
-            CertificateRevocationList::from_der(&der).map_err(|_| RevocationError::NotAList)?;
+            CertificateRevocationList::from_der(&der).map_err(|_| RevocationError::NotACrl)?;
         if !rest.is_empty() {
-            return Err(RevocationError::NotAList);
+            return Err(RevocationError::NotACrl);
         }
         let signed_by = |ca: &CertificateDer<'_>| {
             let (_, ca) = X509Certificate::from_der(ca.as_ref()).ok()?;
             let signed = parsed.verify_signature(ca.public_key());
-            signed.ok().map(|()| AuthorityId::of(&ca))
+            signed.ok().map(|()| CaId::from_certificate(&ca))
         };
         let signer = cas.iter().find_map(signed_by);
         let signer = signer.ok_or(RevocationError::NotSigned)?;
         let number = parsed
             .crl_number()
             .and_then(|number| u64::try_from(number).ok());
-        let revoked = parsed.iter_revoked_certificates().map(|entry| Revoked {
+        let revoked = parsed.iter_revoked_certificates().map(|entry| RevokedCertificate {
             serial: Serial::new(entry.raw_serial()),
             at: Timestamp::from_second(entry.revocation_date.timestamp()).unwrap_or_default(),
         });
         let holders = Extension::RevokedHolders.value(parsed.extensions());
         let holders = holders.map_or(Ok(BTreeMap::new()), read_holders);
         Ok(Self {
-            authority: signer,
+            signer,
             number: number.ok_or(RevocationError::NoNumber)?,
             revoked: revoked.collect(),
             holders: holders.map_err(|_| RevocationError::BadHolders)?,
@@ -154,15 +154,15 @@ impl RevocationList {
     }
 
     /// Keeps only the user entries. A fleet-wide intermediate CA cannot revoke nodes, CAs or serial numbers.
-    pub(crate) fn of_people(mut self) -> Self {
+    pub(crate) fn retain_users(mut self) -> Self {
         self.revoked.clear();
         self.holders
-            .retain(|holder, _| matches!(holder, Holder::Person(_)));
+            .retain(|holder, _| matches!(holder, Holder::User(_)));
         self
     }
 
-    pub fn authority(&self) -> &AuthorityId {
-        &self.authority
+    pub fn signer(&self) -> &CaId {
+        &self.signer
     }
 
     /// Returns the CRL number, which orders the CRLs of one CA.
@@ -171,7 +171,7 @@ impl RevocationList {
     }
 
     /// Returns the certificates that are revoked by serial number.
-    pub fn revoked(&self) -> &[Revoked] {
+    pub fn revoked(&self) -> &[RevokedCertificate] {
         &self.revoked
     }
 

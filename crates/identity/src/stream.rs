@@ -9,7 +9,7 @@ use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio::time::Sleep;
 use tonic::transport::server::Connected;
 
-use crate::admission::Place;
+use crate::admission::ConnectionPermit;
 use crate::live::RevocationGuard;
 
 /// A connection over the transport `S`, with information `P` about its peer.
@@ -18,18 +18,18 @@ pub struct PeerStream<S, P> {
     stream: S,
     peer: P,
     /// Bytes that were already read from `stream`, and are returned before any others.
-    first: Vec<u8>,
+    buffered: Vec<u8>,
     guard: Option<RevocationGuard>,
-    limit: Option<TimeLimit>,
+    limit: Option<ReadDeadline>,
     /// Released when the connection is dropped.
-    _place: Option<Place>,
+    _permit: Option<ConnectionPermit>,
 }
 
 /// A deadline for receiving a minimum number of bytes.
 #[derive(Debug)]
-struct TimeLimit {
+struct ReadDeadline {
     deadline: Pin<Box<Sleep>>,
-    lacking: usize,
+    remaining_bytes: usize,
 }
 
 impl<S, P> PeerStream<S, P> {
@@ -37,39 +37,39 @@ impl<S, P> PeerStream<S, P> {
         Self {
             stream,
             peer,
-            first: Vec::new(),
+            buffered: Vec::new(),
             guard: None,
             limit: None,
-            _place: None,
+            _permit: None,
         }
     }
 
     /// Makes reads and writes fail once `guard` signals that the peer's certificate is revoked or has expired.
-    pub(crate) fn guarded(self, guard: Option<RevocationGuard>) -> Self {
+    pub(crate) fn with_guard(self, guard: Option<RevocationGuard>) -> Self {
         Self { guard, ..self }
     }
 
     /// Makes reads fail unless the first `bytes` bytes arrive within `timeout`.
-    pub(crate) fn limited(self, timeout: Duration, bytes: usize) -> Self {
+    pub(crate) fn with_read_deadline(self, timeout: Duration, bytes: usize) -> Self {
         let deadline = Box::pin(tokio::time::sleep(timeout));
-        let limit = Some(TimeLimit {
+        let limit = Some(ReadDeadline {
             deadline,
-            lacking: bytes,
+            remaining_bytes: bytes,
         });
         Self { limit, ..self }
     }
 
     /// Holds `permit` for as long as the connection is open.
-    pub(crate) fn placed(self, permit: Place) -> Self {
+    pub(crate) fn with_permit(self, permit: ConnectionPermit) -> Self {
         Self {
-            _place: Some(permit),
+            _permit: Some(permit),
             ..self
         }
     }
 
     /// Pushes back bytes that were already read, so that the next reads return them.
-    pub(crate) fn unread(self, buffered: Vec<u8>) -> Self {
-        Self { first: buffered, ..self }
+    pub(crate) fn with_buffered(self, buffered: Vec<u8>) -> Self {
+        Self { buffered, ..self }
     }
 
     pub fn peer(&self) -> &P {
@@ -92,13 +92,13 @@ impl<S: AsyncRead + Unpin, P: Unpin> AsyncRead for PeerStream<S, P> {
         buffer: &mut ReadBuf<'_>,
     ) -> Poll<io::Result<()>> {
         let this = &mut *self;
-        let closed = this.guard.as_mut().map(|guard| guard.poll_cut(context));
+        let closed = this.guard.as_mut().map(|guard| guard.poll_closed(context));
         if let Some(Poll::Ready(error)) = closed {
             return Poll::Ready(Err(error));
         }
-        if !this.first.is_empty() {
-            let count = this.first.len().min(buffer.remaining());
-            buffer.put_slice(this.first.drain(..count).as_slice());
+        if !this.buffered.is_empty() {
+            let count = this.buffered.len().min(buffer.remaining());
+            buffer.put_slice(this.buffered.drain(..count).as_slice());
             return Poll::Ready(Ok(()));
         }
         let before = buffer.filled().len();
@@ -106,8 +106,8 @@ impl<S: AsyncRead + Unpin, P: Unpin> AsyncRead for PeerStream<S, P> {
         let Some(limit) = &mut this.limit else {
             return result;
         };
-        limit.lacking = limit.lacking.saturating_sub(buffer.filled().len() - before);
-        if limit.lacking == 0 {
+        limit.remaining_bytes = limit.remaining_bytes.saturating_sub(buffer.filled().len() - before);
+        if limit.remaining_bytes == 0 {
             this.limit = None;
         } else if limit.deadline.as_mut().poll(context).is_ready() {
             let error = io::Error::new(io::ErrorKind::TimedOut, "the peer timed out");

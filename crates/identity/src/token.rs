@@ -25,7 +25,7 @@ pub enum TokenError {
     #[error(
         "not a join token; expected one line that starts with {PREFIX}, as printed by `hafleet pki token create`"
     )]
-    BadForm,
+    Malformed,
     #[error("the system random number generator failed")]
     NoRandomness,
 }
@@ -41,15 +41,15 @@ pub struct JoinToken {
     /// The node that may join. `None` allows any node that the fleet does not know yet.
     pub node: Option<NodeId>,
     /// The SHA-256 digest of the root CA certificate (DER) that authenticates the join listener.
-    pub authority: Digest,
+    pub root_ca_digest: Digest,
     /// The address of the creating node's join listener.
-    pub issuer: SocketAddr,
+    pub join_address: SocketAddr,
     pub expires_at: Timestamp,
 }
 
 #[derive(Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
-struct Written {
+struct TokenPayload {
     id: String,
     secret: String,
     fleet: FleetName,
@@ -65,7 +65,7 @@ impl JoinToken {
     ///
     /// # Errors
     /// Fails if the system random number generator fails.
-    pub fn make_secret() -> Result<(String, Confidential), TokenError> {
+    pub fn generate_secret() -> Result<(String, Confidential), TokenError> {
         let random = |length| {
             let mut bytes = vec![0; length];
             aws_lc_rs::rand::fill(&mut bytes).map_err(|_| TokenError::NoRandomness)?;
@@ -77,13 +77,13 @@ impl JoinToken {
 
     /// Encodes the token, including its secret.
     pub fn to_text(&self) -> Confidential {
-        let payload = Written {
+        let payload = TokenPayload {
             id: self.id.clone(),
             secret: self.secret.expose().to_owned(),
             fleet: self.fleet.clone(),
             node: self.node.clone(),
-            authority: self.authority.to_string(),
-            issuer: self.issuer,
+            authority: self.root_ca_digest.to_string(),
+            issuer: self.join_address,
             expires_at: self.expires_at.as_second(),
         };
         // Serialising the payload cannot fail.
@@ -100,20 +100,20 @@ impl FromStr for JoinToken {
         let body = text
             .strip_prefix(PREFIX)
             .filter(|_| text.len() <= MAX_LEN)
-            .ok_or(TokenError::BadForm)?;
+            .ok_or(TokenError::Malformed)?;
         let json = URL_SAFE_NO_PAD
             .decode(body)
-            .map_err(|_| TokenError::BadForm)?;
-        let payload: Written = serde_json::from_slice(&json).map_err(|_| TokenError::BadForm)?;
+            .map_err(|_| TokenError::Malformed)?;
+        let payload: TokenPayload = serde_json::from_slice(&json).map_err(|_| TokenError::Malformed)?;
         Ok(Self {
             id: payload.id,
             secret: Confidential::new(payload.secret),
             fleet: payload.fleet,
             node: payload.node,
-            authority: payload.authority.parse().map_err(|_| TokenError::BadForm)?,
-            issuer: payload.issuer,
+            root_ca_digest: payload.authority.parse().map_err(|_| TokenError::Malformed)?,
+            join_address: payload.issuer,
             expires_at: Timestamp::from_second(payload.expires_at)
-                .map_err(|_| TokenError::BadForm)?,
+                .map_err(|_| TokenError::Malformed)?,
         })
     }
 }
@@ -131,14 +131,14 @@ mod tests {
     use super::*;
 
     fn token() -> JoinToken {
-        let (id, secret) = JoinToken::make_secret().unwrap();
+        let (id, secret) = JoinToken::generate_secret().unwrap();
         JoinToken {
             id,
             secret,
             fleet: FleetName::new("shop").unwrap(),
             node: Some(NodeId::new("lb9").unwrap()),
-            authority: Digest::of(b"authority"),
-            issuer: "10.0.0.1:7441".parse().unwrap(),
+            root_ca_digest: Digest::of(b"authority"),
+            join_address: "10.0.0.1:7441".parse().unwrap(),
             expires_at: Timestamp::from_second(1_800_000_000).unwrap(),
         }
     }
@@ -186,9 +186,9 @@ mod tests {
             &format!("{valid}.x"),
         ] {
             let error = text.parse::<JoinToken>().unwrap_err();
-            assert_eq!(error, TokenError::BadForm, "{text}");
+            assert_eq!(error, TokenError::Malformed, "{text}");
         }
         let long = format!("{PREFIX}{}", "A".repeat(MAX_LEN));
-        assert_eq!(long.parse::<JoinToken>(), Err(TokenError::BadForm));
+        assert_eq!(long.parse::<JoinToken>(), Err(TokenError::Malformed));
     }
 }

@@ -12,54 +12,54 @@ use rustls::pki_types::CertificateDer;
 use rustls::server::WebPkiClientVerifier;
 use rustls::server::danger::ClientCertVerifier;
 
-use crate::certificate::{self, Revocable};
+use crate::certificate::{self, RevocationKey};
 use crate::credentials::provider;
-use crate::issuer;
-use crate::live::Material;
-use crate::revocation::known::Revocations;
+use crate::intermediate_ca;
+use crate::live::KeyMaterial;
+use crate::revocation::merged::Revocations;
 
 /// A fleet-wide intermediate CA that a trusted root CA signed.
 #[derive(Debug)]
-struct KnownIssuer {
+struct KnownIntermediate {
     certificate: CertificateDer<'static>,
-    revocable: Revocable,
+    revocation_key: RevocationKey,
 }
 
 /// The root CAs and the known fleet-wide intermediate CAs.
 #[derive(Debug)]
-pub(crate) struct Trust {
+pub(crate) struct TrustStore {
     /// The intermediate CAs that are not revoked.
-    issuers: Vec<CertificateDer<'static>>,
+    trusted_intermediates: Vec<CertificateDer<'static>>,
     /// All intermediate CAs, including revoked ones.
-    known: Vec<KnownIssuer>,
+    known_intermediates: Vec<KnownIntermediate>,
     roots: Arc<RootCertStore>,
     /// Verifies a client certificate's chain, validity period and key usage against `roots`.
     verifier: Arc<dyn ClientCertVerifier>,
 }
 
-impl Trust {
+impl TrustStore {
     /// Trusts the root CAs of `material`, and each unrevoked fleet-wide intermediate CA in `candidates` or in the local
     /// certificate chain.
     pub(crate) fn new(
         fleet: &FleetName,
-        material: &Material,
+        material: &KeyMaterial,
         candidates: &[CertificateDer<'static>],
         revocations: &Revocations,
     ) -> Self {
         let local_chain = material.certified.cert.iter().skip(1);
-        let mut known: Vec<KnownIssuer> = Vec::new();
+        let mut known: Vec<KnownIntermediate> = Vec::new();
         for candidate in candidates.iter().chain(local_chain) {
             let is_new = known.iter().all(|ca| ca.certificate != *candidate);
-            known.extend(KnownIssuer::read(fleet, candidate, &material.authorities).filter(|_| is_new));
+            known.extend(KnownIntermediate::verify(fleet, candidate, &material.root_cas).filter(|_| is_new));
         }
         let mut trust = Self {
-            issuers: Vec::new(),
-            known,
+            trusted_intermediates: Vec::new(),
+            known_intermediates: known,
             roots: Arc::clone(&material.roots),
             verifier: Arc::clone(&material.verifier),
         };
-        let unrevoked = trust.known.iter();
-        let unrevoked = unrevoked.filter(|ca| !revocations.is_revoked(&ca.revocable));
+        let unrevoked = trust.known_intermediates.iter();
+        let unrevoked = unrevoked.filter(|ca| !revocations.is_revoked(&ca.revocation_key));
         let unrevoked: Vec<_> = unrevoked.map(|ca| ca.certificate.clone()).collect();
         let mut roots = RootCertStore::clone(&material.roots);
         // These certificates have already been parsed successfully.
@@ -67,13 +67,13 @@ impl Trust {
         let roots = Arc::new(roots);
         let verifier = WebPkiClientVerifier::builder_with_provider(Arc::clone(&roots), provider());
         if let (true, Ok(verifier)) = (added > 0, verifier.build()) {
-            (trust.issuers, trust.roots, trust.verifier) = (unrevoked, roots, verifier);
+            (trust.trusted_intermediates, trust.roots, trust.verifier) = (unrevoked, roots, verifier);
         }
         trust
     }
 
-    pub(crate) fn issuers(&self) -> &[CertificateDer<'static>] {
-        &self.issuers
+    pub(crate) fn trusted_intermediates(&self) -> &[CertificateDer<'static>] {
+        &self.trusted_intermediates
     }
 
     pub(crate) fn roots(&self) -> &RootCertStore {
@@ -86,31 +86,31 @@ impl Trust {
 
     /// Returns the revocation keys of the certificates in `chain`, and of each known intermediate CA that signed one of
     /// them but is not in the chain.
-    pub(crate) fn behind(&self, chain: &[CertificateDer<'_>]) -> Vec<Revocable> {
-        let omitted = self.known.iter().filter(|ca| {
+    pub(crate) fn revocation_keys(&self, chain: &[CertificateDer<'_>]) -> Vec<RevocationKey> {
+        let omitted = self.known_intermediates.iter().filter(|ca| {
             let issuer = std::slice::from_ref(&ca.certificate);
             let mut chain = chain.iter();
             !chain.clone().any(|presented| *presented == ca.certificate)
                 && chain.any(|presented| certificate::is_signed_by_any(presented, issuer))
         });
-        let omitted = omitted.map(|ca| ca.revocable.clone());
+        let omitted = omitted.map(|ca| ca.revocation_key.clone());
         // The handshake has already parsed the whole chain.
-        let presented = certificate::revocables(chain).unwrap_or_default();
+        let presented = certificate::revocation_keys(chain).unwrap_or_default();
         presented.into_iter().chain(omitted).collect()
     }
 }
 
-impl KnownIssuer {
+impl KnownIntermediate {
     /// Returns `None` unless `der` is a fleet-wide intermediate CA of `fleet` that one of `root_cas` signed.
-    fn read(
+    fn verify(
         fleet: &FleetName,
         der: &CertificateDer<'static>,
         root_cas: &[CertificateDer<'_>],
     ) -> Option<Self> {
-        let details = certificate::facts(der).ok()?;
-        let is_fleet_ca = details.is_authority && details.subject == issuer::subject_of_fleets(fleet);
+        let details = certificate::parse_der(der).ok()?;
+        let is_fleet_ca = details.is_ca && details.subject == intermediate_ca::fleet_ca_subject(fleet);
         (is_fleet_ca && certificate::is_signed_by_any(der, root_cas)).then(|| Self {
-            revocable: details.revocable(),
+            revocation_key: details.revocation_key(),
             certificate: der.clone(),
         })
     }

@@ -8,20 +8,20 @@ use rustls::pki_types::pem::PemObject as _;
 use tonic_health::pb::HealthCheckRequest;
 use tonic_health::pb::health_client::HealthClient;
 
-use crate::authority::{Authority, IssueRequest};
+use crate::root_ca::{RootCa, IssueRequest};
 use crate::credentials::{Credentials, IdentityFiles};
-use crate::handshake_tests::{ada, authority, issue, node, serve};
-use crate::issuer::{Issuer, KeyRequest};
+use crate::handshake_tests::{ada, root_ca, issue, node, serve};
+use crate::intermediate_ca::{IntermediateCa, SigningRequest};
 use crate::principal::Principal;
 use crate::revocation::Holder;
-use crate::revocation::making::RevokeRequest;
-use crate::verify::{Expected, Refusal};
+use crate::revocation::signing::RevokeRequest;
+use crate::verify::{ExpectedPeer, TlsRejection};
 use crate::{ConnectError, connect};
 
-fn issuer(shop: &Authority) -> Issuer {
-    let issued = shop.make_fleet_issuer(SystemTime::now()).unwrap();
+fn intermediate_ca(shop: &RootCa) -> IntermediateCa {
+    let issued = shop.issue_fleet_intermediate(SystemTime::now()).unwrap();
     let pem = [&*issued.certificate_pem, &issued.key_pem];
-    Issuer::from_pem(shop.fleet(), pem, ["issuer", "key"].map(Path::new)).unwrap()
+    IntermediateCa::from_pem(shop.fleet(), pem, ["issuer", "key"].map(Path::new)).unwrap()
 }
 
 fn der(pem: &str) -> CertificateDer<'static> {
@@ -29,15 +29,15 @@ fn der(pem: &str) -> CertificateDer<'static> {
 }
 
 /// Returns credentials that `intermediate` signed. They present its certificate only if `sends_chain` is set.
-fn certified(
-    shop: &Authority,
-    intermediate: &Issuer,
+fn credentials_from(
+    shop: &RootCa,
+    intermediate: &IntermediateCa,
     principal: Principal,
     sends_chain: bool,
 ) -> Credentials {
-    let key = KeyRequest::make().unwrap();
+    let key = SigningRequest::generate().unwrap();
     let request = IssueRequest::new(principal);
-    let chain = intermediate.certify(key.request(), &request, SystemTime::now());
+    let chain = intermediate.sign_csr(key.csr(), &request, SystemTime::now());
     let (chain, intermediate_pem) = (chain.unwrap(), intermediate.to_pem().certificate_pem);
     let leaf = chain.strip_suffix(&*intermediate_pem).unwrap();
     // Without the chain, the client needs the intermediate CA in its CA file to load its own certificate.
@@ -45,7 +45,7 @@ fn certified(
         true => (shop.certificate_pem().to_owned(), &*chain),
         false => (format!("{}{intermediate_pem}", shop.certificate_pem()), leaf),
     };
-    let issued = key.certified(presented.to_owned());
+    let issued = key.with_certificate(presented.to_owned());
     let pem = [&ca, presented, &issued.key_pem].map(str::as_bytes);
     let files = IdentityFiles::from_directory(Path::new("test"));
     Credentials::from_pem(pem, &files, SystemTime::now()).unwrap()
@@ -53,8 +53,8 @@ fn certified(
 
 #[tokio::test]
 async fn certificates_are_accepted_until_their_intermediate_ca_is_revoked() {
-    let shop = authority("shop");
-    let intermediate = issuer(&shop);
+    let shop = root_ca("shop");
+    let intermediate = intermediate_ca(&shop);
     for (principal, sends_chain) in [
         (node("lb2"), true),
         (node("lb2"), false),
@@ -63,11 +63,11 @@ async fn certificates_are_accepted_until_their_intermediate_ca_is_revoked() {
     ] {
         let case = format!("{principal}, sends chain: {sends_chain}");
         let server = issue(&shop, node("lb1"));
-        server.shared().hear(vec![intermediate.certificate()]);
+        server.live().set_intermediates(vec![intermediate.certificate()]);
         let test_server = serve(&server).await;
         let target = test_server.address.to_string();
-        let client = certified(&shop, &intermediate, principal, sends_chain);
-        let open = connect(&client, &target, Expected::AnyNode).await.unwrap();
+        let client = credentials_from(&shop, &intermediate, principal, sends_chain);
+        let open = connect(&client, &target, ExpectedPeer::AnyNode).await.unwrap();
         let mut open = HealthClient::new(open.channel);
         // The test server rejects users' requests with `PermissionDenied`, which still proves that the connection is
         // open.
@@ -80,67 +80,67 @@ async fn certificates_are_accepted_until_their_intermediate_ca_is_revoked() {
         };
         assert!(is_open(&mut open).await, "{case}");
 
-        let serial = intermediate.facts().serial.clone();
+        let serial = intermediate.details().serial.clone();
         let crl = shop.revoke(None, &vec![serial].into(), SystemTime::now());
-        assert!(server.revoke(crl.unwrap().as_bytes()).unwrap());
+        assert!(server.add_crl(crl.unwrap().as_bytes()).unwrap());
         assert!(!is_open(&mut open).await, "{case}");
-        let result = connect(&client, &target, Expected::AnyNode).await;
+        let result = connect(&client, &target, ExpectedPeer::AnyNode).await;
         assert!(
-            matches!(result, Err(ConnectError::RefusedByThem { .. })),
+            matches!(result, Err(ConnectError::RejectedByPeer { .. })),
             "{case}: {result:?}"
         );
         // Setting the revoked CA again does not restore trust in it.
-        server.shared().hear(Vec::new());
-        server.shared().hear(vec![intermediate.certificate()]);
-        assert!(connect(&client, &target, Expected::AnyNode).await.is_err());
+        server.live().set_intermediates(Vec::new());
+        server.live().set_intermediates(vec![intermediate.certificate()]);
+        assert!(connect(&client, &target, ExpectedPeer::AnyNode).await.is_err());
     }
 }
 
 #[tokio::test]
 async fn unknown_intermediate_ca_is_accepted_from_the_peers_chain() {
-    let shop = authority("shop");
-    let intermediate = issuer(&shop);
-    let test_server = serve(&certified(&shop, &intermediate, node("lb1"), true)).await;
+    let shop = root_ca("shop");
+    let intermediate = intermediate_ca(&shop);
+    let test_server = serve(&credentials_from(&shop, &intermediate, node("lb1"), true)).await;
     let target = test_server.address.to_string();
     let client = issue(&shop, ada());
-    connect(&client, &target, Expected::AnyNode).await.unwrap();
+    connect(&client, &target, ExpectedPeer::AnyNode).await.unwrap();
 }
 
 #[test]
 fn user_leaf_verifies_without_its_chain() {
-    let shop = authority("shop");
-    let intermediate = issuer(&shop);
+    let shop = root_ca("shop");
+    let intermediate = intermediate_ca(&shop);
     let local = issue(&shop, node("lb1"));
-    let user = certified(&shop, &intermediate, ada(), true);
-    let leaf = user.shared().material().certified.cert[0].clone();
-    assert_eq!(local.vouch_for_person(&leaf), Err(Refusal::OtherAuthority));
-    local.shared().hear(vec![intermediate.certificate()]);
-    assert_eq!(local.vouch_for_person(&leaf).unwrap().principal, ada());
+    let user = credentials_from(&shop, &intermediate, ada(), true);
+    let leaf = user.live().material().certified.cert[0].clone();
+    assert_eq!(local.verify_user_certificate(&leaf), Err(TlsRejection::UnknownCa));
+    local.live().set_intermediates(vec![intermediate.certificate()]);
+    assert_eq!(local.verify_user_certificate(&leaf).unwrap().principal, ada());
     // An agent also trusts the intermediate CA in its own chain.
-    let other = certified(&shop, &intermediate, node("lb2"), true);
-    assert_eq!(other.vouch_for_person(&leaf).unwrap().principal, ada());
+    let other = credentials_from(&shop, &intermediate, node("lb2"), true);
+    assert_eq!(other.verify_user_certificate(&leaf).unwrap().principal, ada());
     assert_eq!(
-        local.authority_marks(),
-        issue(&shop, node("lb3")).authority_marks()
+        local.root_ca_fingerprints(),
+        issue(&shop, node("lb3")).root_ca_fingerprints()
     );
 }
 
 #[test]
 fn token_owner_stays_valid_until_revoked() {
-    let shop = authority("shop");
+    let shop = root_ca("shop");
     let local = issue(&shop, node("lb1"));
     let long_ago = SystemTime::now() - std::time::Duration::from_secs(900 * 86_400);
     let expired = shop.issue_at(&IssueRequest::new(ada()), long_ago).unwrap();
-    let error = local.vouch_for_holder(&expired.certificate_pem).unwrap_err();
+    let error = local.verify_token_owner(&expired.certificate_pem).unwrap_err();
     assert!(error.contains("expired"), "{error}");
-    local.know_issuer(issuer(&shop));
-    let (identity, substitute) = local.vouch_for_holder(&expired.certificate_pem).unwrap();
+    local.set_intermediate_ca(intermediate_ca(&shop));
+    let (identity, substitute) = local.verify_token_owner(&expired.certificate_pem).unwrap();
     assert_eq!(identity.principal, ada());
     // The substitute passes normal verification, while the expired certificate does not.
-    assert!(local.vouch_for_person(&substitute).is_ok());
+    assert!(local.verify_user_certificate(&substitute).is_ok());
     assert_eq!(
-        local.vouch_for_person(&der(&expired.certificate_pem)),
-        Err(Refusal::Expired)
+        local.verify_user_certificate(&der(&expired.certificate_pem)),
+        Err(TlsRejection::Expired)
     );
 
     let request = RevokeRequest {
@@ -148,61 +148,61 @@ fn token_owner_stays_valid_until_revoked() {
         ..RevokeRequest::default()
     };
     let crl = shop.revoke(None, &request, SystemTime::now()).unwrap();
-    local.revoke(crl.as_bytes()).unwrap();
-    assert!(local.vouch_for_holder(&expired.certificate_pem).is_err());
-    assert_eq!(local.vouch_for_person(&substitute), Err(Refusal::Revoked));
+    local.add_crl(crl.as_bytes()).unwrap();
+    assert!(local.verify_token_owner(&expired.certificate_pem).is_err());
+    assert_eq!(local.verify_user_certificate(&substitute), Err(TlsRejection::Revoked));
 }
 
 #[test]
 fn only_fleet_wide_cas_signed_by_the_root_are_trusted() {
-    let (shop, other) = (authority("shop"), authority("shop"));
+    let (shop, other) = (root_ca("shop"), root_ca("shop"));
     let local = issue(&shop, node("lb1"));
     let lb1 = hafleet_model::NodeId::new("lb1").unwrap();
-    let per_node_ca = shop.make_issuer(
+    let per_node_ca = shop.issue_node_intermediate(
         &lb1,
         std::time::Duration::from_secs(60),
         None,
         SystemTime::now(),
     );
     let untrusted = [
-        other.make_fleet_issuer(SystemTime::now()).unwrap(),
+        other.issue_fleet_intermediate(SystemTime::now()).unwrap(),
         per_node_ca.unwrap(),
         other.issue(&IssueRequest::new(node("lb2"))).unwrap(),
     ];
-    local.shared().hear(
+    local.live().set_intermediates(
         untrusted
             .iter()
             .map(|issued| der(&issued.certificate_pem))
             .collect(),
     );
-    assert_eq!(local.authorities().len(), 1);
-    assert_eq!(local.shared().trust().issuers().len(), 0);
+    assert_eq!(local.ca_ids().len(), 1);
+    assert_eq!(local.live().trust().trusted_intermediates().len(), 0);
 }
 
 #[test]
 fn intermediate_ca_crl_revokes_only_users() {
-    let shop = authority("shop");
-    let intermediate = issuer(&shop);
+    let shop = root_ca("shop");
+    let intermediate = intermediate_ca(&shop);
     let local = issue(&shop, node("lb1"));
-    let [user, lb2] = [issue(&shop, ada()), issue(&shop, node("lb2"))].map(|credentials| credentials.facts());
+    let [user, lb2] = [issue(&shop, ada()), issue(&shop, node("lb2"))].map(|credentials| credentials.certificate_details());
     let request = RevokeRequest {
         serials: vec![lb2.serial.clone()],
         holders: vec![Holder::from(&ada()), Holder::from(&node("lb2"))],
     };
     let crl = intermediate.revoke(&[], &request, SystemTime::now()).unwrap();
     assert!(
-        local.revoke(crl.as_bytes()).is_err(),
+        local.add_crl(crl.as_bytes()).is_err(),
         "a CRL from an unknown intermediate CA must be rejected"
     );
-    local.shared().hear(vec![intermediate.certificate()]);
-    assert!(local.revoke(crl.as_bytes()).unwrap());
-    assert!(local.revocations().is_revoked(&user.revocable()));
-    assert!(!local.revocations().is_revoked(&lb2.revocable()));
+    local.live().set_intermediates(vec![intermediate.certificate()]);
+    assert!(local.add_crl(crl.as_bytes()).unwrap());
+    assert!(local.revocations().is_revoked(&user.revocation_key()));
+    assert!(!local.revocations().is_revoked(&lb2.revocation_key()));
 
     // Revoking the intermediate CA also drops its CRLs.
-    let ca_request = vec![intermediate.facts().serial.clone()].into();
+    let ca_request = vec![intermediate.details().serial.clone()].into();
     let root_crl = shop.revoke(None, &ca_request, SystemTime::now()).unwrap();
-    assert!(local.revoke(root_crl.as_bytes()).unwrap());
-    assert!(!local.revocations().is_revoked(&user.revocable()));
-    assert!(local.revocations().is_revoked(&intermediate.facts().revocable()));
+    assert!(local.add_crl(root_crl.as_bytes()).unwrap());
+    assert!(!local.revocations().is_revoked(&user.revocation_key()));
+    assert!(local.revocations().is_revoked(&intermediate.details().revocation_key()));
 }

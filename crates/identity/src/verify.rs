@@ -29,7 +29,7 @@ use crate::principal::Principal;
 
 /// The node that a client requires the server to be.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum Expected {
+pub enum ExpectedPeer {
     AnyNode,
     Node(NodeId),
 }
@@ -37,9 +37,9 @@ pub enum Expected {
 /// The reason why either side rejected a handshake.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[expect(missing_docs, reason = "messages say what their fields are")]
-pub enum Refusal {
+pub enum TlsRejection {
     #[error("the certificate was issued by another CA")]
-    OtherAuthority,
+    UnknownCa,
     /// A trusted CA signed the certificate, but its SPIFFE ID names another fleet.
     #[error("the certificate belongs to another fleet, {found}")]
     OtherFleet { found: FleetName },
@@ -58,7 +58,7 @@ pub enum Refusal {
     #[error("the certificate has been revoked")]
     Revoked,
     #[error("the certificate of user {found} was issued by a per-node intermediate CA, which can certify only nodes")]
-    NotByAuthority { found: Principal },
+    UserFromNodeCa { found: Principal },
     #[error("no certificate was presented")]
     Missing,
     /// The peer rejected the local certificate for a reason that has no specific TLS alert: it names another fleet or
@@ -70,7 +70,7 @@ pub enum Refusal {
     Protocol { reason: String },
 }
 
-impl Refusal {
+impl TlsRejection {
     /// Returns advice for the owner of the rejected certificate.
     pub fn remedy(&self) -> &'static str {
         match self {
@@ -81,24 +81,24 @@ impl Refusal {
             Self::Revoked => {
                 "issue a new one with `hafleet pki issue`, or run `hafleet init --join HOST` on a node"
             }
-            Self::NotByAuthority { .. } => "reissue it with the root CA",
+            Self::UserFromNodeCa { .. } => "reissue it with the root CA",
             _ => "both sides need certificates from the same CA and fleet",
         }
     }
 
     /// Classifies a handshake error, which is either a local verification failure or an alert from the peer.
-    pub(crate) fn of(error: &rustls::Error) -> Self {
+    pub(crate) fn from_tls_error(error: &rustls::Error) -> Self {
         match error {
-            rustls::Error::InvalidCertificate(error) => Self::of_certificate(error),
+            rustls::Error::InvalidCertificate(error) => Self::from_certificate_error(error),
             rustls::Error::NoCertificatesPresented => Self::Missing,
-            rustls::Error::AlertReceived(alert) => Self::of_alert(*alert),
+            rustls::Error::AlertReceived(alert) => Self::from_alert(*alert),
             other => Self::Protocol {
                 reason: other.to_string(),
             },
         }
     }
 
-    fn of_certificate(error: &TlsCertificateError) -> Self {
+    fn from_certificate_error(error: &TlsCertificateError) -> Self {
         match error {
             TlsCertificateError::Other(OtherError(inner)) => match inner.downcast_ref::<Self>() {
                 Some(rejection) => rejection.clone(),
@@ -107,7 +107,7 @@ impl Refusal {
                 },
             },
             TlsCertificateError::UnknownIssuer | TlsCertificateError::BadSignature => {
-                Self::OtherAuthority
+                Self::UnknownCa
             }
             TlsCertificateError::Expired
             | TlsCertificateError::ExpiredContext { .. }
@@ -121,9 +121,9 @@ impl Refusal {
     }
 
     /// Classifies the alerts that rustls and OpenSSL send when they reject a certificate (RFC 8446 section 6.2).
-    fn of_alert(alert: AlertDescription) -> Self {
+    fn from_alert(alert: AlertDescription) -> Self {
         match alert {
-            AlertDescription::UnknownCA | AlertDescription::DecryptError => Self::OtherAuthority,
+            AlertDescription::UnknownCA | AlertDescription::DecryptError => Self::UnknownCa,
             AlertDescription::CertificateExpired => Self::Expired,
             AlertDescription::CertificateRevoked => Self::Revoked,
             AlertDescription::CertificateRequired => Self::Missing,
@@ -137,10 +137,10 @@ impl Refusal {
     }
 }
 
-pub(crate) fn refuse(rejection: Refusal) -> rustls::Error {
+pub(crate) fn to_tls_error(rejection: TlsRejection) -> rustls::Error {
     let error = match rejection {
         // Revocation has its own TLS alert, so the peer also learns the reason.
-        Refusal::Revoked => TlsCertificateError::Revoked,
+        TlsRejection::Revoked => TlsCertificateError::Revoked,
         rejection => TlsCertificateError::Other(OtherError(Arc::new(rejection))),
     };
     rustls::Error::InvalidCertificate(error)
@@ -178,32 +178,32 @@ pub(crate) use signature_checks;
 
 /// Verifies client certificates.
 #[derive(Debug)]
-pub(crate) struct ClientRules {
-    shared: Arc<LiveCredentials>,
-    is_needed: bool,
+pub(crate) struct ClientVerifier {
+    live: Arc<LiveCredentials>,
+    is_mandatory: bool,
 }
 
-impl ClientRules {
+impl ClientVerifier {
     /// Creates a verifier that requires a client certificate.
     pub(crate) fn new(live: Arc<LiveCredentials>) -> Self {
         Self {
-            shared: live,
-            is_needed: true,
+            live,
+            is_mandatory: true,
         }
     }
 
     /// Creates a verifier that accepts clients without a certificate, but verifies any that is presented.
-    pub(crate) fn for_visitors(live: Arc<LiveCredentials>) -> Self {
+    pub(crate) fn optional(live: Arc<LiveCredentials>) -> Self {
         Self {
-            shared: live,
-            is_needed: false,
+            live,
+            is_mandatory: false,
         }
     }
 }
 
-impl ClientCertVerifier for ClientRules {
+impl ClientCertVerifier for ClientVerifier {
     fn client_auth_mandatory(&self) -> bool {
-        self.is_needed
+        self.is_mandatory
     }
 
     fn root_hint_subjects(&self) -> &[DistinguishedName] {
@@ -218,7 +218,7 @@ impl ClientCertVerifier for ClientRules {
         intermediates: &[CertificateDer<'_>],
         now: UnixTime,
     ) -> Result<ClientCertVerified, rustls::Error> {
-        self.shared.check_client(end_entity, intermediates, now)?;
+        self.live.verify_client(end_entity, intermediates, now)?;
         Ok(ClientCertVerified::assertion())
     }
 
@@ -227,40 +227,40 @@ impl ClientCertVerifier for ClientRules {
 
 /// Verifies server certificates.
 #[derive(Debug)]
-pub(crate) struct ServerRules {
-    shared: Arc<LiveCredentials>,
-    expected: Expected,
+pub(crate) struct ServerVerifier {
+    live: Arc<LiveCredentials>,
+    expected: ExpectedPeer,
 }
 
 pub(crate) fn algorithms() -> WebPkiSupportedAlgorithms {
     provider().signature_verification_algorithms
 }
 
-impl ServerRules {
-    pub(crate) fn new(live: Arc<LiveCredentials>, expected: Expected) -> Self {
-        Self { shared: live, expected }
+impl ServerVerifier {
+    pub(crate) fn new(live: Arc<LiveCredentials>, expected: ExpectedPeer) -> Self {
+        Self { live, expected }
     }
 
     fn check_identity(
         &self,
         certificate: &CertificateDer<'_>,
         intermediates: &[CertificateDer<'_>],
-    ) -> Result<(), Refusal> {
-        let found = self.shared.member(certificate, intermediates)?.principal;
+    ) -> Result<(), TlsRejection> {
+        let found = self.live.verify_membership(certificate, intermediates)?.principal;
         match (found, &self.expected) {
-            (Principal::Node(found), Expected::Node(expected)) if found != *expected => {
-                Err(Refusal::OtherNode {
+            (Principal::Node(found), ExpectedPeer::Node(expected)) if found != *expected => {
+                Err(TlsRejection::OtherNode {
                     found,
                     expected: expected.clone(),
                 })
             }
             (Principal::Node(_), _) => Ok(()),
-            (found @ Principal::Person { .. }, _) => Err(Refusal::NotANode { found }),
+            (found @ Principal::User { .. }, _) => Err(TlsRejection::NotANode { found }),
         }
     }
 }
 
-impl ServerCertVerifier for ServerRules {
+impl ServerCertVerifier for ServerVerifier {
     fn verify_server_cert(
         &self,
         end_entity: &CertificateDer<'_>,
@@ -271,7 +271,7 @@ impl ServerCertVerifier for ServerRules {
     ) -> Result<ServerCertVerified, rustls::Error> {
         let parsed = ParsedCertificate::try_from(end_entity)?;
         let algorithms = algorithms().all;
-        let trust = self.shared.trust();
+        let trust = self.live.trust();
         let chain = verify_server_cert_signed_by_trust_anchor(
             &parsed,
             trust.roots(),
@@ -286,15 +286,15 @@ impl ServerCertVerifier for ServerRules {
                 | TlsCertificateError::InvalidPurposeContext { .. },
             )) => {
                 self.check_identity(end_entity, intermediates)
-                    .map_err(refuse)?;
-                Err(refuse(Refusal::Unusable {
+                    .map_err(to_tls_error)?;
+                Err(to_tls_error(TlsRejection::Unusable {
                     reason: "it does not allow server authentication".to_owned(),
                 }))
             }
             Err(error) => Err(error),
             Ok(()) => {
                 self.check_identity(end_entity, intermediates)
-                    .map_err(refuse)?;
+                    .map_err(to_tls_error)?;
                 Ok(ServerCertVerified::assertion())
             }
         }

@@ -15,11 +15,11 @@ pub struct Account {
 impl Account {
     /// Returns all local users, or an empty list if the file cannot be read.
     pub fn all() -> Vec<Self> {
-        Self::read(&fs::read_to_string("/etc/passwd").unwrap_or_default())
+        Self::parse_passwd(&fs::read_to_string("/etc/passwd").unwrap_or_default())
     }
 
     /// Parses `text` in passwd format, skipping malformed lines.
-    pub fn read(text: &str) -> Vec<Self> {
+    pub fn parse_passwd(text: &str) -> Vec<Self> {
         let accounts = text.lines().filter_map(|line| {
             let mut fields = line.split(':');
             let name = fields.next()?.to_owned();

@@ -8,22 +8,22 @@ const MAX_DOUBLINGS: u32 = 16;
 /// A retry delay that doubles after each failure, up to a maximum.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Backoff {
-    first: Duration,
-    longest: Duration,
+    initial: Duration,
+    max: Duration,
     failures: u32,
 }
 
 impl Backoff {
     pub const fn new(initial: Duration, max: Duration) -> Self {
         Self {
-            first: initial,
-            longest: max,
+            initial,
+            max,
             failures: 0,
         }
     }
 
     /// Records a failure and returns the delay before the next attempt.
-    pub fn failed(&mut self) -> Duration {
+    pub fn next_delay(&mut self) -> Duration {
         let delay = self.delay(self.failures);
         self.failures = self.failures.saturating_add(1);
         delay
@@ -32,7 +32,7 @@ impl Backoff {
     /// Returns the delay after so many `doublings`, for callers that count their attempts themselves.
     pub fn delay(&self, doublings: u32) -> Duration {
         let factor = 1 << doublings.min(MAX_DOUBLINGS);
-        self.first.saturating_mul(factor).min(self.longest)
+        self.initial.saturating_mul(factor).min(self.max)
     }
 
     /// Restores the initial delay, after a success.
@@ -44,7 +44,7 @@ impl Backoff {
 /// Scales `delay` to between 50% and 100%, so that clients that failed together do not retry together. `random` is
 /// between 0 and 1.
 #[must_use]
-pub fn spread(delay: Duration, random: f64) -> Duration {
+pub fn with_jitter(delay: Duration, random: f64) -> Duration {
     delay.mul_f64(0.5 + random.clamp(0.0, 1.0) / 2.0)
 }
 
@@ -55,17 +55,17 @@ mod tests {
     #[test]
     fn delay_doubles_up_to_max_and_resets() {
         let mut backoff = Backoff::new(Duration::from_secs(5), Duration::from_secs(12));
-        let delays: Vec<_> = (0..4).map(|_| backoff.failed().as_secs()).collect();
+        let delays: Vec<_> = (0..4).map(|_| backoff.next_delay().as_secs()).collect();
         assert_eq!(delays, [5, 10, 12, 12]);
         backoff.failures = u32::MAX;
-        assert_eq!(backoff.failed().as_secs(), 12);
+        assert_eq!(backoff.next_delay().as_secs(), 12);
         backoff.reset();
-        assert_eq!(backoff.failed().as_secs(), 5);
+        assert_eq!(backoff.next_delay().as_secs(), 5);
     }
 
     #[test]
     fn jitter_removes_at_most_half_of_delay() {
-        let jittered = |random| spread(Duration::from_secs(2), random).as_millis();
+        let jittered = |random| with_jitter(Duration::from_secs(2), random).as_millis();
         assert_eq!([0.0, 0.5, 1.0, 7.0].map(jittered), [1000, 1500, 2000, 2000]);
     }
 }

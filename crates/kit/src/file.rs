@@ -11,8 +11,8 @@ use std::path::{Path, PathBuf};
 
 use rustix::fs::OFlags;
 
-use crate::occupy;
-use crate::place::Place;
+use crate::block_in_place;
+use crate::location::Location;
 
 /// The mode of world-readable files.
 pub const PUBLIC: u32 = 0o644;
@@ -21,19 +21,19 @@ pub const PRIVATE: u32 = 0o600;
 
 /// A temporary file that has been written but not yet moved to its destination. Dropping it deletes the file.
 #[derive(Debug)]
-pub struct Staged {
+pub struct StagedFile {
     file: File,
-    place: Place,
+    location: Location,
     path: PathBuf,
 }
 
-impl Staged {
+impl StagedFile {
     /// Writes `content` to a temporary file in `directory` and syncs it. The umask applies to `mode`.
     ///
     /// # Errors
     /// Returns any I/O error.
     pub fn in_directory(directory: &Path, content: &[u8], mode: u32) -> io::Result<Self> {
-        occupy(|| {
+        block_in_place(|| {
             let staged = Self::unsynced(directory, content, mode)?;
             staged.file.sync_all()?;
             Ok(staged)
@@ -41,13 +41,13 @@ impl Staged {
     }
 
     fn unsynced(directory: &Path, content: &[u8], mode: u32) -> io::Result<Self> {
-        let mut location = Place::of(&directory.join("new"))?;
+        let mut location = Location::no_follow(&directory.join("new"))?;
         let created = tempfile::Builder::new().make_in(directory, |path| {
             location.name = path.file_name().unwrap_or_default().to_owned();
-            location.make_file(mode)
+            location.create_file(mode)
         });
         let (file, path) = created?.keep().map_err(|error| error.error)?;
-        let mut staged = Self { file, place: location, path };
+        let mut staged = Self { file, location, path };
         staged.file.write_all(content)?;
         Ok(staged)
     }
@@ -66,7 +66,7 @@ impl Staged {
     ///
     /// # Errors
     /// Returns any I/O error.
-    pub fn make_like(&self, other: &Metadata) -> io::Result<()> {
+    pub fn copy_owner_and_mode(&self, other: &Metadata) -> io::Result<()> {
         let current = self.file.metadata()?;
         if (current.uid(), current.gid()) != (other.uid(), other.gid()) {
             fchown(&self.file, Some(other.uid()), Some(other.gid()))?;
@@ -79,9 +79,9 @@ impl Staged {
     /// # Errors
     /// Returns any I/O error. If the rename fails, `path` is unchanged.
     pub fn replace(self, path: &Path) -> io::Result<()> {
-        occupy(|| {
-            self.place.rename(&self.place.beside(path)?)?;
-            self.place.sync()
+        block_in_place(|| {
+            self.location.rename(&self.location.sibling(path)?)?;
+            self.location.sync()
         })
     }
 
@@ -89,38 +89,38 @@ impl Staged {
     ///
     /// # Errors
     /// Returns [`io::ErrorKind::AlreadyExists`] without changing an existing file, or any other I/O error.
-    pub fn name(self, path: &Path) -> io::Result<()> {
-        occupy(|| {
-            self.place.link(&self.place.beside(path)?)?;
-            self.place.sync()
+    pub fn persist_new(self, path: &Path) -> io::Result<()> {
+        block_in_place(|| {
+            self.location.hard_link(&self.location.sibling(path)?)?;
+            self.location.sync()
         })
     }
 }
 
-impl Drop for Staged {
+impl Drop for StagedFile {
     fn drop(&mut self) {
         // Either the file has its final name by now, or it is being discarded.
-        let _ = occupy(|| self.place.remove());
+        let _ = block_in_place(|| self.location.remove());
     }
 }
 
 /// A file that is at its destination but may not be durable yet.
 #[derive(Debug)]
 #[must_use = "the file can be lost in a system crash until it is synced"]
-pub struct Unsynced {
+pub struct UnsyncedFile {
     file: File,
-    place: Place,
+    location: Location,
 }
 
-impl Unsynced {
+impl UnsyncedFile {
     /// Syncs the file and its directory.
     ///
     /// # Errors
     /// Returns any I/O error.
     pub fn sync(self) -> io::Result<()> {
-        occupy(|| {
+        block_in_place(|| {
             self.file.sync_all()?;
-            self.place.sync()
+            self.location.sync()
         })
     }
 }
@@ -130,7 +130,7 @@ impl Unsynced {
 /// # Errors
 /// Returns any I/O error. An existing file is never partially overwritten.
 pub fn write(path: &Path, content: &[u8], mode: u32) -> io::Result<()> {
-    occupy(|| Staged::in_directory(directory_of(path), content, mode)?.replace(path))
+    block_in_place(|| StagedFile::in_directory(parent_directory(path), content, mode)?.replace(path))
 }
 
 /// Like [`write()`], but without syncing. Until [`UnsyncedFile::sync`], a system crash can leave arbitrary content at
@@ -138,13 +138,13 @@ pub fn write(path: &Path, content: &[u8], mode: u32) -> io::Result<()> {
 ///
 /// # Errors
 /// See [`write()`].
-pub fn write_unsynced(path: &Path, content: &[u8], mode: u32) -> io::Result<Unsynced> {
-    occupy(|| {
-        let staged = Staged::unsynced(directory_of(path), content, mode)?;
-        let location = staged.place.beside(path)?;
-        staged.place.rename(&location)?;
+pub fn write_unsynced(path: &Path, content: &[u8], mode: u32) -> io::Result<UnsyncedFile> {
+    block_in_place(|| {
+        let staged = StagedFile::unsynced(parent_directory(path), content, mode)?;
+        let location = staged.location.sibling(path)?;
+        staged.location.rename(&location)?;
         let file = staged.file.try_clone()?;
-        Ok(Unsynced { file, place: location })
+        Ok(UnsyncedFile { file, location })
     })
 }
 
@@ -153,9 +153,9 @@ pub fn write_unsynced(path: &Path, content: &[u8], mode: u32) -> io::Result<Unsy
 /// # Errors
 /// See [`write()`].
 pub fn write_like(path: &Path, content: &[u8], like: &Metadata) -> io::Result<()> {
-    occupy(|| {
-        let staged = Staged::in_directory(directory_of(path), content, PRIVATE)?;
-        staged.make_like(like)?;
+    block_in_place(|| {
+        let staged = StagedFile::in_directory(parent_directory(path), content, PRIVATE)?;
+        staged.copy_owner_and_mode(like)?;
         staged.replace(path)
     })
 }
@@ -165,7 +165,7 @@ pub fn write_like(path: &Path, content: &[u8], like: &Metadata) -> io::Result<()
 /// # Errors
 /// Returns [`io::ErrorKind::AlreadyExists`] without changing an existing file, or any other I/O error.
 pub fn write_new(path: &Path, content: &[u8], mode: u32) -> io::Result<()> {
-    occupy(|| Staged::in_directory(directory_of(path), content, mode)?.name(path))
+    block_in_place(|| StagedFile::in_directory(parent_directory(path), content, mode)?.persist_new(path))
 }
 
 /// Resolves all symlinks in `path`. The last component need not exist.
@@ -173,7 +173,7 @@ pub fn write_new(path: &Path, content: &[u8], mode: u32) -> io::Result<()> {
 /// # Errors
 /// Fails if the parent directory does not exist, or on any other I/O error.
 pub fn resolve(path: &Path) -> io::Result<PathBuf> {
-    occupy(|| Place::behind(path)?.path())
+    block_in_place(|| Location::follow(path)?.path())
 }
 
 /// Opens an existing file for reading and writing.
@@ -181,15 +181,15 @@ pub fn resolve(path: &Path) -> io::Result<PathBuf> {
 /// # Errors
 /// Fails if the file does not exist, or on any other I/O error.
 pub fn open(path: &Path) -> io::Result<File> {
-    occupy(|| Place::behind(path)?.open(OFlags::RDWR))
+    block_in_place(|| Location::follow(path)?.open(OFlags::RDWR))
 }
 
 /// Opens a file for reading and writing, creating it if necessary.
 ///
 /// # Errors
 /// Returns any I/O error.
-pub fn open_or_make(path: &Path, mode: u32) -> io::Result<File> {
-    occupy(|| made(path, OFlags::RDWR, mode))
+pub fn open_or_create(path: &Path, mode: u32) -> io::Result<File> {
+    block_in_place(|| open_or_create_with_flags(path, OFlags::RDWR, mode))
 }
 
 /// Creates or truncates a file. This is not atomic, so use it only for files that have no concurrent readers and need
@@ -198,8 +198,8 @@ pub fn open_or_make(path: &Path, mode: u32) -> io::Result<File> {
 /// # Errors
 /// Returns any I/O error.
 pub fn create(path: &Path, mode: u32) -> io::Result<File> {
-    occupy(|| {
-        let file = open_or_make(path, mode)?;
+    block_in_place(|| {
+        let file = open_or_create(path, mode)?;
         file.set_len(0)?;
         Ok(file)
     })
@@ -210,12 +210,12 @@ pub fn create(path: &Path, mode: u32) -> io::Result<File> {
 /// # Errors
 /// Returns any I/O error.
 pub fn append(path: &Path, mode: u32) -> io::Result<File> {
-    occupy(|| made(path, OFlags::WRONLY | OFlags::APPEND, mode))
+    block_in_place(|| open_or_create_with_flags(path, OFlags::WRONLY | OFlags::APPEND, mode))
 }
 
-fn made(path: &Path, flags: OFlags, mode: u32) -> io::Result<File> {
-    let location = Place::behind(path)?;
-    match location.make_file(mode) {
+fn open_or_create_with_flags(path: &Path, flags: OFlags, mode: u32) -> io::Result<File> {
+    let location = Location::follow(path)?;
+    match location.create_file(mode) {
         Err(error) if error.kind() != io::ErrorKind::AlreadyExists => Err(error),
         _ => location.open(flags),
     }
@@ -226,21 +226,21 @@ fn made(path: &Path, flags: OFlags, mode: u32) -> io::Result<File> {
 ///
 /// # Errors
 /// Returns any I/O error.
-pub fn make_directory(path: &Path) -> io::Result<()> {
-    make_directory_with(path, 0o777)
+pub fn create_dir_all(path: &Path) -> io::Result<()> {
+    create_dir_all_with_mode(path, 0o777)
 }
 
 /// Like [`create_dir_all`], with the given `mode` for new directories. The umask applies.
 ///
 /// # Errors
 /// Returns any I/O error.
-pub fn make_directory_with(path: &Path, mode: u32) -> io::Result<()> {
-    occupy(|| {
+pub fn create_dir_all_with_mode(path: &Path, mode: u32) -> io::Result<()> {
+    block_in_place(|| {
         if path.is_dir() {
             return Ok(());
         }
-        make_directory_with(directory_of(path), mode)?;
-        match Place::of(path)?.make_directory(mode) {
+        create_dir_all_with_mode(parent_directory(path), mode)?;
+        match Location::no_follow(path)?.create_directory(mode) {
             Err(error) if error.kind() == io::ErrorKind::AlreadyExists => Ok(()),
             result => result,
         }
@@ -251,10 +251,10 @@ pub fn make_directory_with(path: &Path, mode: u32) -> io::Result<()> {
 ///
 /// # Errors
 /// Returns any I/O error.
-pub fn make_private_directory(path: &Path) -> io::Result<()> {
-    occupy(|| {
-        make_directory_with(path, 0o700)?;
-        let directory = Place::behind(path)?.open(OFlags::RDONLY | OFlags::DIRECTORY)?;
+pub fn create_private_dir(path: &Path) -> io::Result<()> {
+    block_in_place(|| {
+        create_dir_all_with_mode(path, 0o700)?;
+        let directory = Location::follow(path)?.open(OFlags::RDONLY | OFlags::DIRECTORY)?;
         directory.set_permissions(Permissions::from_mode(0o700))
     })
 }
@@ -263,24 +263,24 @@ pub fn make_private_directory(path: &Path) -> io::Result<()> {
 ///
 /// # Errors
 /// Returns any I/O error.
-pub fn give(path: &Path, user: u32, group: Option<u32>) -> io::Result<()> {
-    occupy(|| Place::of(path)?.give(user, group))
+pub fn change_owner(path: &Path, user: u32, group: Option<u32>) -> io::Result<()> {
+    block_in_place(|| Location::no_follow(path)?.change_owner(user, group))
 }
 
 /// Creates a symlink to `target` at `path`, which must not exist.
 ///
 /// # Errors
 /// Returns any I/O error.
-pub fn point_to(target: &Path, path: &Path) -> io::Result<()> {
-    occupy(|| Place::of(path)?.point_to(target))
+pub fn create_symlink(target: &Path, path: &Path) -> io::Result<()> {
+    block_in_place(|| Location::no_follow(path)?.create_symlink(target))
 }
 
 /// Creates a hard link to `path` at `destination`, which must not exist.
 ///
 /// # Errors
 /// Returns any I/O error.
-pub fn link(path: &Path, destination: &Path) -> io::Result<()> {
-    occupy(|| Place::of(path)?.link(&Place::of(destination)?))
+pub fn hard_link(path: &Path, destination: &Path) -> io::Result<()> {
+    block_in_place(|| Location::no_follow(path)?.hard_link(&Location::no_follow(destination)?))
 }
 
 /// Renames `path` to `destination`, replacing any existing file.
@@ -288,7 +288,7 @@ pub fn link(path: &Path, destination: &Path) -> io::Result<()> {
 /// # Errors
 /// Returns any I/O error.
 pub fn rename(path: &Path, destination: &Path) -> io::Result<()> {
-    occupy(|| Place::of(path)?.rename(&Place::of(destination)?))
+    block_in_place(|| Location::no_follow(path)?.rename(&Location::no_follow(destination)?))
 }
 
 /// Removes the file at `path`.
@@ -296,7 +296,7 @@ pub fn rename(path: &Path, destination: &Path) -> io::Result<()> {
 /// # Errors
 /// Fails if the file does not exist, or on any other I/O error.
 pub fn remove(path: &Path) -> io::Result<()> {
-    occupy(|| Place::of(path)?.remove())
+    block_in_place(|| Location::no_follow(path)?.remove())
 }
 
 /// Removes a file, or a directory and its contents.
@@ -304,25 +304,25 @@ pub fn remove(path: &Path) -> io::Result<()> {
 /// # Errors
 /// Fails if `path` does not exist, or on any other I/O error. Some entries may already have been removed.
 pub fn remove_all(path: &Path) -> io::Result<()> {
-    occupy(|| Place::of(path)?.remove_all())
+    block_in_place(|| Location::no_follow(path)?.remove_all())
 }
 
 /// Returns `path` or its closest ancestor that a non-root user can modify, and could thus use to replace the file.
 /// `path` must be absolute and free of symlinks.
-pub fn open_to_others(path: &Path) -> Option<&Path> {
-    let is_protected = |part: &Path| std::fs::metadata(part).is_ok_and(|metadata| is_roots(&metadata));
+pub fn find_writable_by_non_root(path: &Path) -> Option<&Path> {
+    let is_protected = |part: &Path| std::fs::metadata(part).is_ok_and(|metadata| is_writable_only_by_root(&metadata));
     path.ancestors().find(|part| !is_protected(part))
 }
 
 /// Returns whether only root can modify a file with this `metadata`.
-pub fn is_roots(metadata: &Metadata) -> bool {
+pub fn is_writable_only_by_root(metadata: &Metadata) -> bool {
     let (other_write, group_write) = (0o002, 0o020);
     let is_shared = metadata.mode() & other_write != 0 || metadata.mode() & group_write != 0 && metadata.gid() != 0;
     metadata.uid() == 0 && !is_shared
 }
 
 /// Returns the parent directory of `path`, or `.` if it has none.
-pub fn directory_of(path: &Path) -> &Path {
+pub fn parent_directory(path: &Path) -> &Path {
     let parent = path.parent();
     let parent = parent.filter(|parent| !parent.as_os_str().is_empty());
     parent.unwrap_or(Path::new("."))

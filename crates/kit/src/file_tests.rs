@@ -5,11 +5,11 @@ use super::*;
 use std::fs;
 use std::os::unix::fs::symlink;
 
-const STRANGER: u32 = 99;
+const OTHER_UID: u32 = 99;
 
 /// Creates `home` and `home/own`, which belong to another user, and `etc/victim`, which belongs to root. Returns `None`
 /// unless the tests run as root.
-fn home_of_a_stranger() -> Option<(tempfile::TempDir, PathBuf, PathBuf)> {
+fn untrusted_home() -> Option<(tempfile::TempDir, PathBuf, PathBuf)> {
     let root = tempfile::tempdir().unwrap();
     if fs::metadata(root.path()).unwrap().uid() != 0 {
         return None;
@@ -18,16 +18,16 @@ fn home_of_a_stranger() -> Option<(tempfile::TempDir, PathBuf, PathBuf)> {
     fs::create_dir_all(home.join("own")).unwrap();
     fs::create_dir(&etc).unwrap();
     for path in [&home, &home.join("own")] {
-        std::os::unix::fs::chown(path, Some(STRANGER), Some(STRANGER)).unwrap();
+        std::os::unix::fs::chown(path, Some(OTHER_UID), Some(OTHER_UID)).unwrap();
     }
     fs::write(etc.join("victim"), "root's").unwrap();
     Some((root, home, etc))
 }
 
 /// Creates a symlink that belongs to the other user.
-fn strangers_link(target: &Path, path: &Path) {
+fn untrusted_symlink(target: &Path, path: &Path) {
     symlink(target, path).unwrap();
-    std::os::unix::fs::lchown(path, Some(STRANGER), Some(STRANGER)).unwrap();
+    std::os::unix::fs::lchown(path, Some(OTHER_UID), Some(OTHER_UID)).unwrap();
 }
 
 #[test]
@@ -41,7 +41,7 @@ fn write_sets_mode_and_leaves_no_temporary_files() {
     write(&path, b"three", PUBLIC).unwrap();
     let mode = fs::metadata(&path).unwrap().permissions().mode();
     assert_eq!(mode & 0o777, PUBLIC);
-    drop(Staged::in_directory(directory.path(), b"x", PRIVATE).unwrap());
+    drop(StagedFile::in_directory(directory.path(), b"x", PRIVATE).unwrap());
     assert_eq!(fs::read_dir(&directory).unwrap().count(), 1);
 }
 
@@ -49,7 +49,7 @@ fn write_sets_mode_and_leaves_no_temporary_files() {
 fn remove_all_is_recursive_and_does_not_follow_symlinks() {
     let directory = tempfile::tempdir().unwrap();
     let path = |name: &str| directory.path().join(name);
-    make_directory(&path("a/b/c")).unwrap();
+    create_dir_all(&path("a/b/c")).unwrap();
     fs::write(path("kept"), "x").unwrap();
     symlink(path("kept"), path("a/b/link")).unwrap();
     symlink(directory.path(), path("a/b/c/up")).unwrap();
@@ -61,35 +61,35 @@ fn remove_all_is_recursive_and_does_not_follow_symlinks() {
 
 #[test]
 fn files_created_by_root_belong_to_directory_owner() {
-    let Some((_root, home, _)) = home_of_a_stranger() else {
+    let Some((_root, home, _)) = untrusted_home() else {
         return;
     };
     let nested = home.join("a/b");
-    make_directory(&nested).unwrap();
-    make_directory(&nested).unwrap();
+    create_dir_all(&nested).unwrap();
+    create_dir_all(&nested).unwrap();
     write(&nested.join("c"), b"x", PRIVATE).unwrap();
     append(&nested.join("d"), PRIVATE).unwrap();
     for path in ["a", "a/b", "a/b/c", "a/b/d"].map(|name| home.join(name)) {
         let metadata = fs::metadata(path).unwrap();
-        assert_eq!((metadata.uid(), metadata.gid()), (STRANGER, STRANGER));
+        assert_eq!((metadata.uid(), metadata.gid()), (OTHER_UID, OTHER_UID));
     }
 }
 
 /// Between two of root's steps, the other user replaces the staged file and its directory with symlinks.
 #[test]
 fn symlink_race_does_not_affect_target() {
-    let Some((_root, home, etc)) = home_of_a_stranger() else {
+    let Some((_root, home, etc)) = untrusted_home() else {
         return;
     };
     let (own, victim) = (home.join("own"), etc.join("victim"));
     let before = fs::metadata(&victim).unwrap();
     let user_metadata = fs::metadata(&own).unwrap();
-    let staged = Staged::in_directory(&own, b"new", PRIVATE).unwrap();
+    let staged = StagedFile::in_directory(&own, b"new", PRIVATE).unwrap();
     fs::remove_file(staged.path()).unwrap();
-    strangers_link(&victim, staged.path());
-    staged.make_like(&user_metadata).unwrap();
+    untrusted_symlink(&victim, staged.path());
+    staged.copy_owner_and_mode(&user_metadata).unwrap();
     fs::rename(&own, home.join("moved")).unwrap();
-    strangers_link(&etc, &own);
+    untrusted_symlink(&etc, &own);
     staged.replace(&own.join("victim")).unwrap();
     let after = fs::metadata(&victim).unwrap();
     assert_eq!(fs::read(&victim).unwrap(), b"root's");
@@ -99,12 +99,12 @@ fn symlink_race_does_not_affect_target() {
 
 #[test]
 fn root_rejects_user_symlinks_to_foreign_files() {
-    let Some((_root, home, etc)) = home_of_a_stranger() else {
+    let Some((_root, home, etc)) = untrusted_home() else {
         return;
     };
     let (dir_link, file_link) = (home.join("led"), home.join("file"));
-    strangers_link(&etc, &dir_link);
-    strangers_link(&etc.join("victim"), &file_link);
+    untrusted_symlink(&etc, &dir_link);
+    untrusted_symlink(&etc.join("victim"), &file_link);
     let victim_path = dir_link.join("victim");
     let results = [
         write(&victim_path, b"x", PUBLIC),
@@ -112,20 +112,20 @@ fn root_rejects_user_symlinks_to_foreign_files() {
         append(&file_link, PUBLIC).map(drop),
         create(&file_link, PUBLIC).map(drop),
         open(&victim_path).map(drop),
-        give(&victim_path, STRANGER, None),
+        change_owner(&victim_path, OTHER_UID, None),
         remove(&victim_path),
         remove_all(&victim_path),
         rename(&victim_path, &home.join("own/taken")),
-        link(&victim_path, &home.join("own/taken")),
-        make_directory(&dir_link.join("new")),
-        make_private_directory(&dir_link),
-        point_to(&file_link, &dir_link.join("new")),
+        hard_link(&victim_path, &home.join("own/taken")),
+        create_dir_all(&dir_link.join("new")),
+        create_private_dir(&dir_link),
+        create_symlink(&file_link, &dir_link.join("new")),
     ];
     for result in results {
         assert_eq!(result.unwrap_err().kind(), io::ErrorKind::PermissionDenied);
     }
     // These operations act on the symlink itself, not on its target.
-    give(&file_link, STRANGER, None).unwrap();
+    change_owner(&file_link, OTHER_UID, None).unwrap();
     write(&file_link, b"x", PUBLIC).unwrap();
     let victim = fs::metadata(etc.join("victim")).unwrap();
     assert_eq!(victim.uid(), 0);
@@ -135,12 +135,12 @@ fn root_rejects_user_symlinks_to_foreign_files() {
 
 #[test]
 fn hard_link_to_root_file_is_rejected() {
-    let Some((_root, home, etc)) = home_of_a_stranger() else {
+    let Some((_root, home, etc)) = untrusted_home() else {
         return;
     };
     let link_path = home.join("name");
     fs::hard_link(etc.join("victim"), &link_path).unwrap();
-    assert!(give(&link_path, STRANGER, None).is_err());
+    assert!(change_owner(&link_path, OTHER_UID, None).is_err());
     assert!(append(&link_path, PUBLIC).is_err());
     assert!(create(&link_path, PUBLIC).is_err());
     assert_eq!(fs::read(etc.join("victim")).unwrap(), b"root's");
@@ -148,13 +148,13 @@ fn hard_link_to_root_file_is_rejected() {
 
 #[test]
 fn trusted_symlinks_are_followed() {
-    let Some((_root, home, etc)) = home_of_a_stranger() else {
+    let Some((_root, home, etc)) = untrusted_home() else {
         return;
     };
     symlink("../home/own", etc.join("configs")).unwrap();
     write(&etc.join("configs/a"), b"a", PUBLIC).unwrap();
     assert_eq!(fs::read(home.join("own/a")).unwrap(), b"a");
-    strangers_link(Path::new("own"), &home.join("current"));
+    untrusted_symlink(Path::new("own"), &home.join("current"));
     write(&home.join("current/b"), b"b", PUBLIC).unwrap();
     assert_eq!(fs::read(home.join("own/b")).unwrap(), b"b");
     symlink(home.join("own/a"), etc.join("log")).unwrap();

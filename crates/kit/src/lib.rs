@@ -3,7 +3,7 @@
 //! - [`account`]: local Unix users.
 //! - [`backoff`]: exponential backoff and jitter.
 //! - [`rate`]: rate limiting.
-//! - [`steps`]: timing of multi-step operations, and blocking in async code.
+//! - [`parse_steps`]: timing of multi-step operations, and blocking in async code.
 //! - [`file`]: atomic file operations that are safe against symlink attacks.
 //! - [`memory`]: allocator tuning that reduces memory use.
 //! - [`display`]: formatting of text for terminals.
@@ -21,13 +21,13 @@ pub mod backoff;
 pub mod file;
 pub mod http;
 pub mod memory;
-mod place;
+mod location;
 pub mod rate;
 pub mod steps;
-pub mod words;
+pub mod display;
 
 pub use account::Account;
 pub use backoff::Backoff;
-pub use rate::{Rate, Rates};
-pub use steps::{Step, Stopwatch, occupy};
-pub use words::{abridged, visible};
+pub use rate::{RateQuota, KeyedRateLimiter};
+pub use steps::{Step, Stopwatch, block_in_place};
+pub use display::{abridged, escape_control};

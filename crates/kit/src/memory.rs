@@ -12,15 +12,15 @@ use std::ffi::OsStr;
 use std::os::unix::process::CommandExt as _;
 use std::process::Command;
 
-const NAME: &str = "GLIBC_TUNABLES";
-const VALUE: &str = "glibc.malloc.arena_max=2:glibc.malloc.mmap_threshold=8388608:glibc.malloc.trim_threshold=2097152";
+const TUNABLES_VARIABLE: &str = "GLIBC_TUNABLES";
+const TUNABLES_VALUE: &str = "glibc.malloc.arena_max=2:glibc.malloc.mmap_threshold=8388608:glibc.malloc.trim_threshold=2097152";
 
 /// Re-executes the current process with a limit of two arenas.
 ///
 /// Returns if `GLIBC_TUNABLES` is already set, by an earlier call or by the user. Also returns if `exec` fails, because
 /// the only consequence is higher memory use.
-pub fn keep_little() {
-    let (Ok(program), None) = (env::current_exe(), env::var_os(NAME)) else {
+pub fn reexec_with_tuned_malloc() {
+    let (Ok(program), None) = (env::current_exe(), env::var_os(TUNABLES_VARIABLE)) else {
         return;
     };
     let mut args = env::args_os();
@@ -28,11 +28,11 @@ pub fn keep_little() {
     if let Some(name) = args.next() {
         command.arg0(name);
     }
-    let _ = command.args(args).env(NAME, VALUE).exec();
+    let _ = command.args(args).env(TUNABLES_VARIABLE, TUNABLES_VALUE).exec();
 }
 
 /// Returns whether [`reexec_with_tuned_malloc`] set this environment variable, in which case child processes should not
 /// inherit it.
-pub fn is_ours(name: &OsStr, value: &OsStr) -> bool {
-    name == NAME && value == VALUE
+pub fn is_malloc_tuning(name: &OsStr, value: &OsStr) -> bool {
+    name == TUNABLES_VARIABLE && value == TUNABLES_VALUE
 }

@@ -12,76 +12,76 @@ use std::time::{Duration, Instant};
 use parking_lot::Mutex;
 
 /// Above this number of keys, those with a full bucket are evicted.
-const MAX_KEPT: usize = 10_000;
+const EVICTION_THRESHOLD: usize = 10_000;
 
 /// The parameters of a rate limit.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Rate {
+pub struct RateQuota {
     /// The time in which one token is replenished.
-    each: Duration,
+    interval: Duration,
     /// The capacity of the bucket, as the time that it takes to fill.
     burst: Duration,
 }
 
-impl Rate {
+impl RateQuota {
     /// Creates a quota of one event per `interval`, with bursts of `burst / interval` events.
     pub const fn new(interval: Duration, burst: Duration) -> Self {
-        Self { each: interval, burst }
+        Self { interval, burst }
     }
 
     /// Reserves a token at `now`. `full_at` is the time at which the bucket is full again, or `None` if it is full.
     ///
     /// Returns the new value of `full_at`, and how long to wait before using the token.
-    pub fn using<I>(self, full_at: Option<I>, now: I) -> (I, Duration)
+    pub fn reserve<I>(self, full_at: Option<I>, now: I) -> (I, Duration)
     where
         I: Copy + Ord + Add<Duration, Output = I> + Sub<I, Output = Duration>,
     {
-        let next_full_at = full_at.map_or(now, |at| at.max(now)) + self.each;
+        let next_full_at = full_at.map_or(now, |at| at.max(now)) + self.interval;
         (next_full_at, (next_full_at - now).saturating_sub(self.burst))
     }
 }
 
 /// A rate limiter with a separate bucket per key. Idle keys are evicted.
 #[derive(Debug)]
-pub struct Rates<K> {
-    rate: Rate,
-    whole_at: Mutex<HashMap<K, Instant>>,
+pub struct KeyedRateLimiter<K> {
+    rate: RateQuota,
+    full_at: Mutex<HashMap<K, Instant>>,
 }
 
-impl<K: Eq + Hash> Rates<K> {
+impl<K: Eq + Hash> KeyedRateLimiter<K> {
     /// Allows `per_second` events per key, with bursts of twice as many.
     pub fn new(per_second: NonZeroU32) -> Self {
         let second = Duration::from_secs(1);
-        Self::of(Rate::new(second / per_second.get(), second * 2))
+        Self::with_quota(RateQuota::new(second / per_second.get(), second * 2))
     }
 
     /// Allows `per_minute` events per key, all of which may come in one burst.
     pub fn per_minute(per_minute: NonZeroU32) -> Self {
         let minute = Duration::from_secs(60);
-        Self::of(Rate::new(minute / per_minute.get(), minute))
+        Self::with_quota(RateQuota::new(minute / per_minute.get(), minute))
     }
 
-    fn of(rate: Rate) -> Self {
+    fn with_quota(rate: RateQuota) -> Self {
         Self {
             rate,
-            whole_at: Mutex::default(),
+            full_at: Mutex::default(),
         }
     }
 
     /// Returns whether [`KeyedRateLimiter::allow`] would succeed, without consuming a token.
     pub fn would_allow(&self, key: &K, now: Instant) -> bool {
-        let full_at = self.whole_at.lock();
-        let (_, wait) = self.rate.using(full_at.get(key).copied(), now);
+        let full_at = self.full_at.lock();
+        let (_, wait) = self.rate.reserve(full_at.get(key).copied(), now);
         wait.is_zero()
     }
 
     /// Consumes a token for `key` if one is available at `now`, and returns whether it did.
     pub fn allow(&self, key: K, now: Instant) -> bool {
-        let mut full_at = self.whole_at.lock();
-        if full_at.len() > MAX_KEPT {
+        let mut full_at = self.full_at.lock();
+        if full_at.len() > EVICTION_THRESHOLD {
             full_at.retain(|_, at| *at > now);
         }
-        let (next_full_at, wait) = self.rate.using(full_at.get(&key).copied(), now);
+        let (next_full_at, wait) = self.rate.reserve(full_at.get(&key).copied(), now);
         if wait.is_zero() {
             full_at.insert(key, next_full_at);
         }
@@ -95,7 +95,7 @@ mod tests {
 
     #[test]
     fn per_second_limit_allows_burst_then_steady_rate() {
-        let limiter = Rates::new(NonZeroU32::new(10).unwrap());
+        let limiter = KeyedRateLimiter::new(NonZeroU32::new(10).unwrap());
         let start = Instant::now();
         let allowed = |at: Duration| (0..100).filter(|_| limiter.allow("a", start + at)).count();
         assert_eq!(allowed(Duration::ZERO), 20);
@@ -107,7 +107,7 @@ mod tests {
 
     #[test]
     fn per_minute_limit_allows_burst_then_steady_rate() {
-        let limiter = Rates::per_minute(NonZeroU32::new(10).unwrap());
+        let limiter = KeyedRateLimiter::per_minute(NonZeroU32::new(10).unwrap());
         let start = Instant::now();
         let allowed = |at: u64| {
             let at = start + Duration::from_secs(at);
@@ -125,11 +125,11 @@ mod tests {
 
     #[test]
     fn idle_keys_are_evicted() {
-        let limiter = Rates::new(NonZeroU32::new(1_000).unwrap());
+        let limiter = KeyedRateLimiter::new(NonZeroU32::new(1_000).unwrap());
         let start = Instant::now();
         for client in 0..50_000_u32 {
             assert!(limiter.allow(client, start + Duration::from_millis(client.into())));
         }
-        assert!(limiter.whole_at.lock().len() <= MAX_KEPT + 1);
+        assert!(limiter.full_at.lock().len() <= EVICTION_THRESHOLD + 1);
     }
 }

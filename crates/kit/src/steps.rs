@@ -9,42 +9,42 @@ use tokio::runtime::{Handle, RuntimeFlavor};
 pub struct Step {
     pub name: &'static str,
     /// The wall-clock start time.
-    pub begun: SystemTime,
-    pub took: Duration,
+    pub started_at: SystemTime,
+    pub duration: Duration,
 }
 
 /// Measures consecutive steps.
 #[derive(Debug, Default)]
 pub struct Stopwatch {
-    done: Vec<Step>,
+    finished: Vec<Step>,
     running: Option<(&'static str, SystemTime, Instant)>,
 }
 
 impl Stopwatch {
     /// Finishes the current step and starts the step `name`.
-    pub fn begin(&mut self, name: &'static str) {
-        self.end();
+    pub fn start(&mut self, name: &'static str) {
+        self.finish_current();
         self.running = Some((name, SystemTime::now(), Instant::now()));
     }
 
     /// Finishes the current step, and records a step `name` that ended just now after `duration`.
-    pub fn done(&mut self, name: &'static str, duration: Duration) {
-        self.end();
+    pub fn record(&mut self, name: &'static str, duration: Duration) {
+        self.finish_current();
         if let Some(started_at) = SystemTime::now().checked_sub(duration) {
-            self.done.push(Step { name, begun: started_at, took: duration });
+            self.finished.push(Step { name, started_at, duration });
         }
     }
 
     /// Finishes the current step, and returns all steps since the previous call.
     pub fn take(&mut self) -> Vec<Step> {
-        self.end();
-        std::mem::take(&mut self.done)
+        self.finish_current();
+        std::mem::take(&mut self.finished)
     }
 
-    fn end(&mut self) {
+    fn finish_current(&mut self) {
         if let Some((name, started_at, start)) = self.running.take() {
             let duration = start.elapsed();
-            self.done.push(Step { name, begun: started_at, took: duration });
+            self.finished.push(Step { name, started_at, duration });
         }
     }
 }
@@ -54,7 +54,7 @@ impl Stopwatch {
 /// The worker thread's other tasks move to another thread in the meantime. This matters because peers consider an agent
 /// dead if it does not respond within a second or two. Unlike tokio's function, this one does not panic on a
 /// current-thread runtime.
-pub fn occupy<T>(body: impl FnOnce() -> T) -> T {
+pub fn block_in_place<T>(body: impl FnOnce() -> T) -> T {
     match Handle::try_current().map(|handle| handle.runtime_flavor()) {
         Ok(RuntimeFlavor::MultiThread) => tokio::task::block_in_place(body),
         // There is no other worker to take over the tasks. Agents always use a multi-threaded runtime.
@@ -70,16 +70,16 @@ mod tests {
     fn starting_a_step_finishes_the_previous_one() {
         let mut stopwatch = Stopwatch::default();
         assert!(stopwatch.take().is_empty());
-        stopwatch.begin("read");
-        stopwatch.begin("write");
+        stopwatch.start("read");
+        stopwatch.start("write");
         let steps = stopwatch.take();
         assert_eq!(
             steps.iter().map(|step| step.name).collect::<Vec<_>>(),
             ["read", "write"]
         );
         assert!(stopwatch.take().is_empty());
-        stopwatch.done("ask", Duration::from_secs(1));
-        stopwatch.done("ask for ever", Duration::MAX);
+        stopwatch.record("ask", Duration::from_secs(1));
+        stopwatch.record("ask for ever", Duration::MAX);
         assert_eq!(stopwatch.take().len(), 1);
     }
 }

@@ -8,7 +8,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 
-use crate::document::{BodyError, DocumentKind, read_body, write_body};
+use crate::document::{BodyError, DocumentKind, parse_body, serialize_body};
 use crate::overrides::Provenance;
 use crate::spec::Network;
 
@@ -17,7 +17,7 @@ pub const MAX_BLOCKS: usize = 10_000;
 
 /// The client CIDRs that the fleet rejects.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Blocks {
+pub struct Blocklist {
     /// The blocked CIDRs, each with its author, comment and expiry.
     pub networks: BTreeMap<Network, Provenance>,
     /// Fields from newer versions, preserved verbatim.
@@ -25,7 +25,7 @@ pub struct Blocks {
     pub others: BTreeMap<String, Value>,
 }
 
-impl Blocks {
+impl Blocklist {
     /// The format version of the body.
     pub const VERSION: u32 = 1;
 
@@ -34,14 +34,14 @@ impl Blocks {
     /// # Errors
     /// Fails if the body is malformed, has an unsupported version, or has too many blocks.
     pub fn parse(body: &str) -> Result<Self, BodyError> {
-        let mut blocks: Self = read_body(DocumentKind::Blocks, Self::VERSION, body)?;
+        let mut blocks: Self = parse_body(DocumentKind::Blocks, Self::VERSION, body)?;
         blocks.others.remove("version");
         blocks.check_count().map(|()| blocks)
     }
 
     /// Serializes the document body deterministically.
     pub fn body(&self) -> String {
-        write_body(Self::VERSION, self)
+        serialize_body(Self::VERSION, self)
     }
 
     /// Checks the number of blocks.
@@ -54,22 +54,22 @@ impl Blocks {
             found => Err(BodyError::TooMany {
                 kind: DocumentKind::Blocks,
                 found,
-                most: MAX_BLOCKS,
+                limit: MAX_BLOCKS,
             }),
         }
     }
 
     /// Removes the blocks that have expired at `now_ms`.
     #[must_use]
-    pub fn holding(mut self, now_ms: i64) -> Self {
-        self.networks.retain(|_, provenance| provenance.holds(now_ms));
+    pub fn without_expired(mut self, now_ms: i64) -> Self {
+        self.networks.retain(|_, provenance| provenance.is_active(now_ms));
         self
     }
 
     /// Translates the timestamps of expiring blocks to a clock that is `offset_ms` ahead, preserving their remaining
     /// time.
     #[must_use]
-    pub fn by_clock_ahead(mut self, offset_ms: i64) -> Self {
+    pub fn with_clock_offset(mut self, offset_ms: i64) -> Self {
         for provenance in self.networks.values_mut() {
             if let Some(until_ms) = &mut provenance.until_ms {
                 *until_ms = until_ms.saturating_add(offset_ms);
@@ -84,7 +84,7 @@ impl Blocks {
         self.networks.values().filter_map(|provenance| provenance.until_ms).min()
     }
 
-    pub fn names(&self) -> BTreeSet<Network> {
+    pub fn cidrs(&self) -> BTreeSet<Network> {
         self.networks.keys().copied().collect()
     }
 }
@@ -102,7 +102,7 @@ mod tests {
             until_ms,
         };
         let network = |text: &str| text.parse::<Network>().unwrap();
-        let blocks = Blocks {
+        let blocks = Blocklist {
             networks: [
                 (network("203.0.113.7"), provenance(Some(10))),
                 (network("2001:db8::/64"), provenance(None)),
@@ -110,12 +110,12 @@ mod tests {
             .into(),
             others: [("later".to_owned(), Value::from(1))].into(),
         };
-        assert_eq!(Blocks::parse(&blocks.body()).unwrap(), blocks);
+        assert_eq!(Blocklist::parse(&blocks.body()).unwrap(), blocks);
         assert_eq!(blocks.next_expiry(), Some(10));
-        let shifted = blocks.clone().by_clock_ahead(5);
-        assert_eq!(shifted.clone().holding(14), shifted);
-        let active = blocks.holding(10);
-        assert_eq!(active.names(), [network("2001:db8::/64")].into());
-        assert!(Blocks::parse(r#"{"version":2,"networks":{}}"#).is_err());
+        let shifted = blocks.clone().with_clock_offset(5);
+        assert_eq!(shifted.clone().without_expired(14), shifted);
+        let active = blocks.without_expired(10);
+        assert_eq!(active.cidrs(), [network("2001:db8::/64")].into());
+        assert!(Blocklist::parse(r#"{"version":2,"networks":{}}"#).is_err());
     }
 }

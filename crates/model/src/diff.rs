@@ -5,7 +5,7 @@ use std::time::Duration;
 use similar::TextDiff;
 
 /// The time limit for finding a minimal diff, which takes very long if every line differs.
-const SEARCH: Duration = Duration::from_millis(500);
+const DIFF_TIMEOUT: Duration = Duration::from_millis(500);
 
 /// Returns the unified diff from `old` to `new` with three lines of context, or an empty string if they are equal.
 pub fn unified(old_name: &str, old: &str, new_name: &str, new: &str) -> String {
@@ -13,7 +13,7 @@ pub fn unified(old_name: &str, old: &str, new_name: &str, new: &str) -> String {
         return String::new();
     }
     TextDiff::configure()
-        .timeout(SEARCH)
+        .timeout(DIFF_TIMEOUT)
         .diff_lines(old, new)
         .unified_diff()
         .context_radius(3)
@@ -22,7 +22,7 @@ pub fn unified(old_name: &str, old: &str, new_name: &str, new: &str) -> String {
 }
 
 /// Truncates `diff` to `max_lines` lines, and appends the number of omitted lines.
-pub fn shortened(diff: &str, max_lines: usize) -> String {
+pub fn truncate(diff: &str, max_lines: usize) -> String {
     let more = diff.lines().count().saturating_sub(max_lines);
     if more == 0 {
         return diff.to_owned();
@@ -55,10 +55,10 @@ mod tests {
     #[test]
     fn long_diff_is_truncated() {
         let new: String = (0..100).map(|n| format!("{n}\n")).collect();
-        let text = shortened(&unified("a", "", "b", &new), 10);
+        let text = truncate(&unified("a", "", "b", &new), 10);
         assert_eq!(text.lines().count(), 11);
         assert!(text.ends_with("\\ and 93 more lines\n"), "{text}");
-        assert_eq!(shortened("a\n", 10), "a\n");
+        assert_eq!(truncate("a\n", 10), "a\n");
     }
 
     #[test]

@@ -7,9 +7,9 @@ use std::sync::Arc;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 
-use crate::origin::Origin;
-use crate::revision::{Digest, Revision, Stamp};
-use crate::texts::Texts;
+use crate::fleet_id::FleetId;
+use crate::revision::{Digest, Revision, RevisionId};
+use crate::attachments::Attachments;
 
 /// The kinds of document that a fleet replicates.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
@@ -38,7 +38,7 @@ impl DocumentKind {
     ];
 
     /// The kinds that every agent version supports. Newer kinds are sent only to peers that request them by name.
-    pub const FIRST: [Self; 4] = [Self::Spec, Self::Endpoints, Self::Overrides, Self::Secrets];
+    pub const LEGACY: [Self; 4] = [Self::Spec, Self::Endpoints, Self::Overrides, Self::Secrets];
 
     /// Returns the name used in the protocol, the store and command output.
     pub fn as_str(self) -> &'static str {
@@ -67,16 +67,16 @@ impl fmt::Display for DocumentKind {
 /// The error returned when parsing an unknown [`DocumentKind`].
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error("unknown document {found:?}: use spec, endpoints, overrides, secrets or blocks")]
-pub struct UnknownDocument {
+pub struct UnknownDocumentError {
     found: String,
 }
 
 impl FromStr for DocumentKind {
-    type Err = UnknownDocument;
+    type Err = UnknownDocumentError;
 
-    fn from_str(text: &str) -> Result<Self, UnknownDocument> {
+    fn from_str(text: &str) -> Result<Self, UnknownDocumentError> {
         let kind = Self::ALL.into_iter().find(|kind| kind.as_str() == text);
-        kind.ok_or_else(|| UnknownDocument {
+        kind.ok_or_else(|| UnknownDocumentError {
             found: text.chars().take(40).collect(),
         })
     }
@@ -86,9 +86,9 @@ impl FromStr for DocumentKind {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Header {
     pub kind: DocumentKind,
-    pub stamp: Stamp,
+    pub stamp: RevisionId,
     /// The revision that this one replaced; `None` for the first revision.
-    pub parent: Option<Stamp>,
+    pub parent: Option<RevisionId>,
     /// The caller who made the change, as named in their certificate.
     pub author: String,
     /// The author's description of the change. May be empty.
@@ -98,7 +98,7 @@ pub struct Header {
     pub written_at_ms: i64,
     /// The fleet in which the revision was written; `None` if it predates the fleet's ID.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub origin: Option<Origin>,
+    pub origin: Option<FleetId>,
     /// The digests of the revision's attachments. The revision is incomplete without them.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub kept: Vec<Digest>,
@@ -107,7 +107,7 @@ pub struct Header {
 /// The error returned when a body does not match the digest in its header.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error("the body of {kind} {revision} has digest {found}, but its header specifies {expected}")]
-pub struct DigestMismatch {
+pub struct DigestMismatchError {
     kind: DocumentKind,
     revision: Revision,
     expected: Digest,
@@ -122,7 +122,7 @@ pub struct DigestMismatch {
 pub struct Document {
     header: Header,
     body: Arc<str>,
-    texts: Texts,
+    attachments: Attachments,
 }
 
 impl fmt::Debug for Document {
@@ -138,11 +138,11 @@ impl Document {
     ///
     /// # Errors
     /// Fails if `body` does not match the digest in `header`.
-    pub fn new(header: Header, body: impl Into<Arc<str>>) -> Result<Self, DigestMismatch> {
+    pub fn new(header: Header, body: impl Into<Arc<str>>) -> Result<Self, DigestMismatchError> {
         let body = body.into();
         let found = Digest::of(body.as_bytes());
         if found != header.stamp.digest {
-            return Err(DigestMismatch {
+            return Err(DigestMismatchError {
                 kind: header.kind,
                 revision: header.stamp.revision,
                 expected: header.stamp.digest,
@@ -152,34 +152,34 @@ impl Document {
         Ok(Self {
             header,
             body,
-            texts: Texts::default(),
+            attachments: Attachments::default(),
         })
     }
 
     /// Creates a document by hashing `body` and building its header from the digest.
-    pub fn of(body: Arc<str>, header: impl FnOnce(Digest) -> Header) -> Self {
+    pub fn from_body(body: Arc<str>, header: impl FnOnce(Digest) -> Header) -> Self {
         let digest = Digest::of(body.as_bytes());
         let mut header = header(digest);
         header.stamp.digest = digest;
         Self {
             header,
             body,
-            texts: Texts::default(),
+            attachments: Attachments::default(),
         }
     }
 
     /// Adds the entries of `available` that the header lists as attachments.
     #[must_use]
-    pub fn with(mut self, available: &Texts) -> Self {
+    pub fn with_attachments(mut self, available: &Attachments) -> Self {
         for digest in &self.header.kept {
-            self.texts.share(*digest, available);
+            self.attachments.share_from(*digest, available);
         }
         self
     }
 
     /// Records the fleet that the document belongs to.
     #[must_use]
-    pub fn of_fleet(mut self, fleet_id: Origin) -> Self {
+    pub fn with_fleet_id(mut self, fleet_id: FleetId) -> Self {
         self.header.origin = Some(fleet_id);
         self
     }
@@ -192,7 +192,7 @@ impl Document {
         self.header.kind
     }
 
-    pub fn stamp(&self) -> Stamp {
+    pub fn revision_id(&self) -> RevisionId {
         self.header.stamp
     }
 
@@ -205,14 +205,14 @@ impl Document {
     }
 
     /// Returns the attachments that are available locally.
-    pub fn texts(&self) -> &Texts {
-        &self.texts
+    pub fn attachments(&self) -> &Attachments {
+        &self.attachments
     }
 
     /// Returns the digests of the attachments that are not available locally.
-    pub fn lacking(&self) -> Vec<Digest> {
+    pub fn missing_attachments(&self) -> Vec<Digest> {
         let digests = self.header.kept.iter().copied();
-        digests.filter(|digest| self.texts.get(*digest).is_none())
+        digests.filter(|digest| self.attachments.get(*digest).is_none())
             .collect()
     }
 
@@ -231,22 +231,22 @@ pub enum BodyError {
     #[error(
         "the {kind} document has format version {found}, but this hafleet supports version {supported}: upgrade hafleet"
     )]
-    OtherVersion {
+    UnsupportedVersion {
         kind: DocumentKind,
         found: u32,
         supported: u32,
     },
     /// The document has more entries than its kind allows.
-    #[error("too many {kind}: {found} exceeds the limit of {most}; remove some")]
+    #[error("too many {kind}: {found} exceeds the limit of {limit}; remove some")]
     TooMany {
         kind: DocumentKind,
         found: usize,
-        most: usize,
+        limit: usize,
     },
 }
 
 /// Parses a JSON document body after checking its format version.
-pub(crate) fn read_body<T: DeserializeOwned>(
+pub(crate) fn parse_body<T: DeserializeOwned>(
     kind: DocumentKind,
     supported: u32,
     body: &str,
@@ -255,14 +255,14 @@ pub(crate) fn read_body<T: DeserializeOwned>(
         kind,
         reason: error.to_string(),
     };
-    match version_of(body).map_err(malformed)? {
+    match format_version(body).map_err(malformed)? {
         found if found == supported => serde_json::from_str(body).map_err(malformed),
-        found => Err(BodyError::OtherVersion { kind, found, supported }),
+        found => Err(BodyError::UnsupportedVersion { kind, found, supported }),
     }
 }
 
 /// Serializes `content` together with its format version, for [`parse_body`].
-pub(crate) fn write_body(version: u32, content: &impl Serialize) -> String {
+pub(crate) fn serialize_body(version: u32, content: &impl Serialize) -> String {
     #[derive(Serialize)]
     struct Body<'c, C> {
         version: u32,
@@ -277,7 +277,7 @@ pub(crate) fn write_body(version: u32, content: &impl Serialize) -> String {
 ///
 /// # Errors
 /// Fails if `text` is not a JSON object with a `version`.
-pub fn version_of(text: &str) -> Result<u32, serde_json::Error> {
+pub fn format_version(text: &str) -> Result<u32, serde_json::Error> {
     #[derive(Deserialize)]
     struct VersionOnly {
         version: u32,
@@ -292,7 +292,7 @@ mod tests {
 
     #[test]
     fn digest_mismatch_is_rejected() {
-        let stamp = Stamp {
+        let stamp = RevisionId {
             revision: Revision::new(Term(1), 1),
             digest: Digest::of(b"version: 1"),
         };
@@ -312,11 +312,11 @@ mod tests {
 
     #[test]
     fn only_listed_attachments_are_added() {
-        let mut attachments = Texts::default();
+        let mut attachments = Attachments::default();
         let (map, other) = (attachments.add("a b\n"), attachments.add("c d\n"));
         let header = Header {
             kind: DocumentKind::Spec,
-            stamp: Stamp {
+            stamp: RevisionId {
                 revision: Revision::new(Term(1), 1),
                 digest: Digest::of(b""),
             },
@@ -328,14 +328,14 @@ mod tests {
             kept: vec![map],
         };
         let document = Document::new(header, "").unwrap();
-        assert_eq!(document.lacking(), [map]);
-        let document = document.with(&attachments);
-        assert_eq!(document.lacking(), []);
+        assert_eq!(document.missing_attachments(), [map]);
+        let document = document.with_attachments(&attachments);
+        assert_eq!(document.missing_attachments(), []);
         assert!(Arc::ptr_eq(
-            document.texts().get(map).unwrap(),
+            document.attachments().get(map).unwrap(),
             attachments.get(map).unwrap()
         ));
-        assert_eq!(document.texts().get(other), None);
+        assert_eq!(document.attachments().get(other), None);
     }
 
     #[test]

@@ -18,34 +18,34 @@
 //! [`expiry`] warnings.
 
 pub mod blocks;
-pub mod causes;
+pub mod error_chain;
 pub mod diff;
 pub mod document;
-pub mod ending;
+pub mod expiry;
 pub mod endpoints;
-pub mod moving;
+pub mod floating_ip;
 pub mod name;
-pub mod origin;
+pub mod fleet_id;
 pub mod overrides;
-pub mod reach;
+pub mod address_policy;
 pub mod report;
 pub mod revision;
 pub mod rollout;
 pub mod secrets;
 pub mod spec;
 pub mod text;
-pub mod texts;
+pub mod attachments;
 
-pub use blocks::Blocks;
-pub use causes::with_causes;
-pub use document::{BodyError, Document, DocumentKind, Header, version_of};
+pub use blocks::Blocklist;
+pub use error_chain::with_causes;
+pub use document::{BodyError, Document, DocumentKind, Header, format_version};
 pub use endpoints::Endpoints;
 pub use name::{FleetName, NameError, NodeId};
-pub use origin::Origin;
+pub use fleet_id::FleetId;
 pub use overrides::Overrides;
-pub use reach::{AgentPorts, Reach};
-pub use revision::{Digest, Revision, Stamp, Term};
+pub use address_policy::{AgentPorts, AddressVerdict};
+pub use revision::{Digest, Revision, RevisionId, Term};
 pub use secrets::Secrets;
 pub use spec::Spec;
-pub use text::TextError;
-pub use texts::Texts;
+pub use text::ParseValueError;
+pub use attachments::Attachments;

@@ -21,7 +21,7 @@ pub struct NameError {
     found: String,
 }
 
-fn check(
+fn validate_name(
     kind: &'static str,
     allowed: &'static str,
     found: &str,
@@ -57,7 +57,7 @@ macro_rules! name {
             /// Fails if `text` is empty, is too long, or contains an invalid character.
             pub fn new(text: impl Into<String>) -> Result<Self, NameError> {
                 let text = text.into();
-                check($kind, $allowed, &text, $is_allowed)?;
+                validate_name($kind, $allowed, &text, $is_allowed)?;
                 Ok(Self(text.into()))
             }
 

@@ -14,11 +14,11 @@ use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 
-use crate::TextError;
-use crate::document::{BodyError, DocumentKind, read_body, write_body};
+use crate::ParseValueError;
+use crate::document::{BodyError, DocumentKind, parse_body, serialize_body};
 use crate::name::NodeId;
-use crate::revision::{Digest, Stamp};
-use crate::rollout::{Promotion, Rollout, TakenBack};
+use crate::revision::{Digest, RevisionId};
+use crate::rollout::{Promotion, Rollout, RollbackRecord};
 
 crate::serde_as_text!(ServerPath);
 
@@ -27,12 +27,12 @@ pub const MAX_OVERRIDES: usize = 10_000;
 
 /// The number of removed nodes, and of dismissed conflicts, that are remembered. The oldest are evicted first, and an
 /// evicted node that returns counts as new.
-pub const MAX_KEPT: usize = 1_000;
+pub const MAX_RETAINED: usize = 1_000;
 
 /// The JSON keys of the last promotion, the current rollout and the last rollback.
-const PROMOTION: &str = "promotion";
-const ROLLOUT: &str = "rollout";
-const TRIED: &str = "tried";
+const PROMOTION_KEY: &str = "promotion";
+const ROLLOUT_KEY: &str = "rollout";
+const ROLLBACK_KEY: &str = "tried";
 
 /// A server's qualified name, written as `BACKEND/SERVER` like in HAProxy's Runtime API.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Hash)]
@@ -42,15 +42,15 @@ pub struct ServerPath {
 }
 
 impl FromStr for ServerPath {
-    type Err = TextError;
+    type Err = ParseValueError;
 
-    fn from_str(text: &str) -> Result<Self, TextError> {
+    fn from_str(text: &str) -> Result<Self, ParseValueError> {
         match text.split_once('/') {
             Some((backend, server)) if is_name(backend) && is_name(server) => Ok(Self {
                 backend: backend.to_owned(),
                 server: server.to_owned(),
             }),
-            _ => Err(TextError::new(
+            _ => Err(ParseValueError::new(
                 text,
                 "is not a server: use BACKEND/SERVER, such as app/i-0123",
             )),
@@ -106,7 +106,7 @@ pub struct Provenance {
 
 impl Provenance {
     /// Returns whether the entry has not yet expired at `now_ms`.
-    pub fn holds(&self, now_ms: i64) -> bool {
+    pub fn is_active(&self, now_ms: i64) -> bool {
         self.until_ms.is_none_or(|until| now_ms < until)
     }
 }
@@ -171,7 +171,7 @@ pub struct Removal {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Dismissal {
     pub kind: DocumentKind,
-    pub stamp: Stamp,
+    pub stamp: RevisionId,
     #[serde(flatten)]
     pub provenance: Provenance,
 }
@@ -194,7 +194,7 @@ pub struct Overrides {
     pub rollout: Option<Arc<Rollout>>,
     /// The last rollout that was rolled back.
     #[serde(skip)]
-    pub tried: Option<TakenBack>,
+    pub tried: Option<RollbackRecord>,
     /// The last rollout that completed.
     #[serde(skip)]
     pub promotion: Option<Promotion>,
@@ -204,7 +204,7 @@ pub struct Overrides {
 }
 
 /// Removes and returns the value of `key`. A value that cannot be deserialized is left in place.
-fn take<T: DeserializeOwned>(fields: &mut BTreeMap<String, Value>, key: &str) -> Option<T> {
+fn take_field<T: DeserializeOwned>(fields: &mut BTreeMap<String, Value>, key: &str) -> Option<T> {
     let value = T::deserialize(fields.get(key)?).ok()?;
     fields.remove(key);
     Some(value)
@@ -219,11 +219,11 @@ impl Overrides {
     /// # Errors
     /// Fails if the body is malformed, has an unsupported version, or has too many entries.
     pub fn parse(body: &str) -> Result<Self, BodyError> {
-        let mut overrides: Self = read_body(DocumentKind::Overrides, Self::VERSION, body)?;
+        let mut overrides: Self = parse_body(DocumentKind::Overrides, Self::VERSION, body)?;
         overrides.others.remove("version");
-        overrides.rollout = take(&mut overrides.others, ROLLOUT);
-        overrides.tried = take(&mut overrides.others, TRIED);
-        overrides.promotion = take(&mut overrides.others, PROMOTION);
+        overrides.rollout = take_field(&mut overrides.others, ROLLOUT_KEY);
+        overrides.tried = take_field(&mut overrides.others, ROLLBACK_KEY);
+        overrides.promotion = take_field(&mut overrides.others, PROMOTION_KEY);
         overrides.check_count().map(|()| overrides)
     }
 
@@ -239,7 +239,7 @@ impl Overrides {
             _ => Err(BodyError::TooMany {
                 kind: DocumentKind::Overrides,
                 found,
-                most: MAX_OVERRIDES,
+                limit: MAX_OVERRIDES,
             }),
         }
     }
@@ -250,19 +250,19 @@ impl Overrides {
         let rollout = self.rollout.as_ref().map(serde_json::to_value);
         let rollback = self.tried.as_ref().map(serde_json::to_value);
         let promotion = self.promotion.as_ref().map(serde_json::to_value);
-        for (key, value) in [(ROLLOUT, rollout), (TRIED, rollback), (PROMOTION, promotion)] {
+        for (key, value) in [(ROLLOUT_KEY, rollout), (ROLLBACK_KEY, rollback), (PROMOTION_KEY, promotion)] {
             if let Some(Ok(value)) = value {
                 stored.others.insert(key.to_owned(), value);
             }
         }
-        write_body(Self::VERSION, &stored)
+        serialize_body(Self::VERSION, &stored)
     }
 
     /// Records the removal of `node`, and clears its drain.
     pub fn remove(&mut self, node: NodeId, removal: Removal) {
         self.nodes.remove(&node);
         self.removed.insert(node, removal);
-        while self.removed.len() > MAX_KEPT {
+        while self.removed.len() > MAX_RETAINED {
             let oldest = self.removed.iter();
             let oldest = oldest.min_by_key(|(_, removal)| removal.provenance.since_ms);
             let Some(oldest) = oldest.map(|(node, _)| node.clone()) else {
@@ -275,24 +275,24 @@ impl Overrides {
     /// Records that a conflict needs no further action.
     pub fn dismiss(&mut self, dismissal: Dismissal) {
         self.dismissed.push(dismissal);
-        let excess = self.dismissed.len().saturating_sub(MAX_KEPT);
+        let excess = self.dismissed.len().saturating_sub(MAX_RETAINED);
         self.dismissed.drain(..excess);
     }
 
     /// Returns the dismissal of the revision `id`, if there is one.
-    pub fn dismissal(&self, kind: DocumentKind, id: Stamp) -> Option<&Dismissal> {
+    pub fn dismissal(&self, kind: DocumentKind, id: RevisionId) -> Option<&Dismissal> {
         let mut dismissed = self.dismissed.iter();
         dismissed.find(|dismissal| dismissal.kind == kind && dismissal.stamp == id)
     }
 
     /// Ends the current rollout and records the rollback, so that all nodes run the spec again.
-    pub fn take_back(&mut self, reason: String, now_ms: i64) {
+    pub fn roll_back(&mut self, reason: String, now_ms: i64) {
         // A promoted candidate is already the spec, so there is no rollback to record.
         let rollout = self.rollout.clone();
         let rollout = rollout.filter(|rollout| rollout.promoted().is_none());
         self.drop_rollout();
         if let Some(rollout) = rollout {
-            self.tried = Some(TakenBack {
+            self.tried = Some(RollbackRecord {
                 spec: rollout.given,
                 nodes: rollout.nodes.clone(),
                 at_ms: now_ms,
@@ -307,28 +307,28 @@ impl Overrides {
     /// Removes the current rollout, even if only a newer version can parse it.
     pub fn drop_rollout(&mut self) {
         self.rollout = None;
-        self.others.remove(ROLLOUT);
+        self.others.remove(ROLLOUT_KEY);
     }
 
     /// Returns the current rollout if it applies to the spec with digest `spec`.
-    pub fn rollout_beside(&self, spec: Digest) -> Option<&Arc<Rollout>> {
+    pub fn rollout_for(&self, spec: Digest) -> Option<&Arc<Rollout>> {
         let rollout = self.rollout.as_ref();
-        rollout.filter(|rollout| rollout.change_of(spec).is_some())
+        rollout.filter(|rollout| rollout.patch_for(spec).is_some())
     }
 
     /// Removes the entries that have expired at `now_ms`.
-    pub fn holding(mut self, now_ms: i64) -> Self {
+    pub fn without_expired(mut self, now_ms: i64) -> Self {
         self.rollout
-            .take_if(|rollout| !rollout.provenance.holds(now_ms));
-        self.nodes.retain(|_, drain| drain.provenance.holds(now_ms));
+            .take_if(|rollout| !rollout.provenance.is_active(now_ms));
+        self.nodes.retain(|_, drain| drain.provenance.is_active(now_ms));
         self.servers
-            .retain(|_, server| server.provenance.holds(now_ms));
+            .retain(|_, server| server.provenance.is_active(now_ms));
         self
     }
 
     /// Translates the timestamps of expiring entries to a clock that is `offset_ms` ahead, preserving their remaining
     /// time.
-    pub fn by_clock_ahead(mut self, offset_ms: i64) -> Self {
+    pub fn with_clock_offset(mut self, offset_ms: i64) -> Self {
         let nodes = self.nodes.values_mut().map(|drain| &mut drain.provenance);
         let servers = self.servers.values_mut();
         let servers = servers.map(|server| &mut server.provenance);
@@ -387,12 +387,12 @@ mod tests {
 
     #[test]
     fn oldest_removals_and_dismissals_are_evicted() {
-        let revision_id = |sequence| Stamp {
+        let revision_id = |sequence| RevisionId {
             revision: crate::Revision::new(crate::Term(1), sequence),
             digest: crate::Digest::of(b"x"),
         };
         let mut overrides = overrides();
-        for number in 0..=MAX_KEPT {
+        for number in 0..=MAX_RETAINED {
             let mut provenance = provenance(None);
             provenance.since_ms = i64::try_from(number).unwrap();
             let removal = Removal {
@@ -409,7 +409,7 @@ mod tests {
         }
         assert_eq!(
             (overrides.removed.len(), overrides.dismissed.len()),
-            (MAX_KEPT, MAX_KEPT)
+            (MAX_RETAINED, MAX_RETAINED)
         );
         assert!(
             !overrides
@@ -425,7 +425,7 @@ mod tests {
         );
         assert_eq!(Overrides::parse(&overrides.body()), Ok(overrides.clone()));
         assert_eq!(
-            overrides.clone().holding(i64::MAX).removed,
+            overrides.clone().without_expired(i64::MAX).removed,
             overrides.removed
         );
     }
@@ -455,14 +455,14 @@ mod tests {
     #[test]
     fn expired_overrides_are_removed() {
         assert_eq!(overrides().next_expiry(), Some(10));
-        assert_eq!(overrides().holding(9), overrides());
-        assert!(overrides().holding(10).nodes.is_empty());
-        assert_eq!(overrides().holding(10).servers.len(), 1);
+        assert_eq!(overrides().without_expired(9), overrides());
+        assert!(overrides().without_expired(10).nodes.is_empty());
+        assert_eq!(overrides().without_expired(10).servers.len(), 1);
     }
 
     #[test]
     fn clock_offset_preserves_remaining_time() {
-        let shifted = overrides().by_clock_ahead(5);
+        let shifted = overrides().with_clock_offset(5);
         let drain = &shifted.nodes[&NodeId::new("lb-1").unwrap()].provenance;
         assert_eq!((drain.since_ms, drain.until_ms), (6, Some(15)));
         // An override without an expiry is unchanged.
@@ -479,13 +479,13 @@ mod tests {
         let rewritten = overrides.body();
         assert!(rewritten.contains(r#""dreams":{"of":[1,null]}"#), "{rewritten}");
         assert!(rewritten.contains(rollout), "{rewritten}");
-        overrides.take_back("it is over".into(), 9);
+        overrides.roll_back("it is over".into(), 9);
         assert!(!overrides.body().contains("rollout"));
     }
 
     #[test]
     fn rollback_is_recorded() {
-        let patch = crate::rollout::Change::between("a", "b");
+        let patch = crate::rollout::SpecPatch::between("a", "b");
         let rollout = Rollout {
             given: patch.makes,
             changes: vec![patch.clone()],
@@ -499,10 +499,10 @@ mod tests {
         };
         assert_eq!(Overrides::parse(&overrides.body()), Ok(overrides.clone()));
         assert_eq!(overrides.next_expiry(), Some(10));
-        assert!(overrides.rollout_beside(patch.of).is_some());
-        assert!(overrides.rollout_beside(patch.makes).is_none());
-        assert_eq!(overrides.clone().holding(10).rollout, None);
-        overrides.take_back("it is over".into(), 9);
+        assert!(overrides.rollout_for(patch.of).is_some());
+        assert!(overrides.rollout_for(patch.makes).is_none());
+        assert_eq!(overrides.clone().without_expired(10).rollout, None);
+        overrides.roll_back("it is over".into(), 9);
         let rollback = overrides.tried.as_ref().unwrap();
         assert_eq!((rollback.spec, rollback.at_ms), (patch.makes, 9));
         assert_eq!(Overrides::parse(&overrides.body()), Ok(overrides));

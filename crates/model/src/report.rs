@@ -12,18 +12,18 @@ use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 
-use crate::TextError;
+use crate::ParseValueError;
 use crate::document::DocumentKind;
-use crate::ending::{SOON, near_end};
+use crate::expiry::{MAX_EXPIRY_WARNING, expiry_warning_period};
 use crate::name::NodeId;
-use crate::origin::Origin;
-use crate::revision::{Digest, Revision, Stamp, Term};
+use crate::fleet_id::FleetId;
+use crate::revision::{Digest, Revision, RevisionId, Term};
 use crate::spec::NodeAddress;
 
 crate::serde_as_text!(InstanceName);
 
 pub use capability::Capability;
-pub use traffic::{Answers, BackendPace, ChangeReport, TrafficAlarm, Unanswered};
+pub use traffic::{TrafficFailures, BackendPerformance, ChangeReport, TrafficAlarm, ProxyFailures};
 
 /// The state that one node publishes about itself. Timestamps are in Unix milliseconds.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -71,7 +71,7 @@ pub struct NodeReport {
     pub is_new: bool,
     /// The fleet whose documents the node holds, once a quorum has stored the fleet's ID.
     #[serde(default)]
-    pub origin: Option<Origin>,
+    pub origin: Option<FleetId>,
     /// Whether the agent supports fleet IDs.
     #[serde(default)]
     pub knows_origins: bool,
@@ -87,16 +87,16 @@ pub struct NodeReport {
     /// The term in which the node claims leadership.
     pub claim: Option<Term>,
     /// The newest stored revision of each document.
-    pub held: BTreeMap<DocumentKind, Stamp>,
+    pub held: BTreeMap<DocumentKind, RevisionId>,
     /// The result of the last attempt to apply a spec to HAProxy.
     pub apply: ApplyState,
     /// The local configuration that replaces the fleet's spec on this node. No spec counts as applied while it is set.
     #[serde(default)]
-    pub own_configuration: Option<OwnConfiguration>,
+    pub own_configuration: Option<LocalConfiguration>,
     /// The candidate that the node runs, or should run, as a canary. For older agents, a canary also reports a local
     /// configuration.
     #[serde(default)]
-    pub tries: Option<Tries>,
+    pub tries: Option<CanaryState>,
     /// Whether the agent supports rollouts.
     #[serde(default)]
     pub knows_rollouts: bool,
@@ -106,16 +106,16 @@ pub struct NodeReport {
     pub data_plane: DataPlane,
     /// The backends in which the local HAProxy has servers that are not up.
     #[serde(default)]
-    pub backends: TroubledBackends,
+    pub backends: DegradedBackends,
     /// Warnings about the certificates that HAProxy serves.
     #[serde(default)]
-    pub served: TroubledCertificates,
+    pub served: CertificateWarnings,
     /// The proxies with elevated failure rates; `None` from agents that do not report them.
     #[serde(default)]
-    pub answers: Option<Answers>,
+    pub answers: Option<TrafficFailures>,
     /// The performance of the backends that nodes are currently comparing.
     #[serde(default)]
-    pub paces: Vec<BackendPace>,
+    pub paces: Vec<BackendPerformance>,
     /// The traffic analysis of the running revision.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub analysis: Option<ChangeReport>,
@@ -143,10 +143,10 @@ pub struct NodeReport {
     pub machine: BTreeSet<IpAddr>,
     /// The VIPs that the node can hold. Those that it currently holds have a value.
     #[serde(default)]
-    pub moving: BTreeMap<IpAddr, Option<Had>>,
+    pub moving: BTreeMap<IpAddr, Option<VipOwnership>>,
     /// The holders of the spec's Elastic IPs, as last observed by a leader.
     #[serde(default)]
-    pub elastic_ips: BTreeMap<Ipv4Addr, Placed>,
+    pub elastic_ips: BTreeMap<Ipv4Addr, ElasticIpPlacement>,
     /// The offset from the leader's clock; `None` if it is insignificant or has not been measured.
     #[serde(default)]
     pub clock: Option<ClockOffset>,
@@ -158,14 +158,14 @@ pub struct NodeReport {
     pub unsent_traces: Option<String>,
     /// The conditions that the node has detected, each with its details.
     #[serde(default)]
-    pub troubles: BTreeMap<MachineTrouble, String>,
+    pub troubles: BTreeMap<NodeCondition, String>,
 }
 
 /// A fault that a node reports about its machine or, if it is the leader, about a part of the spec that it cannot
 /// fulfil.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
-pub enum MachineTrouble {
+pub enum NodeCondition {
     /// Writes to disk fail.
     Disk,
     /// The machine no longer has the node's advertised address.
@@ -215,9 +215,9 @@ pub enum MachineTrouble {
     Other,
 }
 
-impl MachineTrouble {
+impl NodeCondition {
     /// Returns whether the condition concerns the fleet's spec rather than the node's machine.
-    pub fn is_of_spec(self) -> bool {
+    pub fn is_fleet_wide(self) -> bool {
         matches!(
             self,
             Self::Unpublished
@@ -237,7 +237,7 @@ impl MachineTrouble {
 
 /// The details of a VIP that a node holds.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Had {
+pub struct VipOwnership {
     /// When the node acquired the VIP, in Unix milliseconds by its own clock.
     pub since_ms: i64,
     /// Why the VIP moved to the node; empty if unknown.
@@ -246,7 +246,7 @@ pub struct Had {
 
 /// The current holder of an Elastic IP.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Placed {
+pub struct ElasticIpPlacement {
     /// The holder; `None` if the address is not associated with any node of the fleet.
     pub node: Option<NodeId>,
     /// When the address moved there or a leader first observed it, in Unix milliseconds by the leader's clock.
@@ -268,22 +268,22 @@ impl ClockOffset {
     /// The smallest offset that is reported. NTP keeps clocks within 0.1 s, but agents compare whole seconds, and a
     /// busy agent responds a second or two late. AWS signatures and TSIG fail only at five minutes, which leaves time
     /// to fix the clock.
-    const NOTABLE_S: u64 = 5;
+    const THRESHOLD_SECS: u64 = 5;
 
     /// Returns whether an offset of `ahead_s` seconds should be reported.
-    pub fn is_notable(ahead_s: i64) -> bool {
-        ahead_s.unsigned_abs() >= Self::NOTABLE_S
+    pub fn is_significant(ahead_s: i64) -> bool {
+        ahead_s.unsigned_abs() >= Self::THRESHOLD_SECS
     }
 
     /// Returns the offset if it should be reported.
-    pub fn notable(leader: NodeId, ahead_s: i64) -> Option<Self> {
-        Self::is_notable(ahead_s).then_some(Self { leader, ahead_s })
+    pub fn if_significant(leader: NodeId, ahead_s: i64) -> Option<Self> {
+        Self::is_significant(ahead_s).then_some(Self { leader, ahead_s })
     }
 }
 
 /// A configuration that replaces the fleet's spec on a single node.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct OwnConfiguration {
+pub struct LocalConfiguration {
     /// The caller who installed the configuration.
     pub author: String,
     /// How it was installed, such as the client's address. May be empty.
@@ -296,7 +296,7 @@ pub struct OwnConfiguration {
 
 /// A canary node's progress with its candidate (see [`crate::rollout`]).
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Tries {
+pub struct CanaryState {
     /// The digest of the candidate.
     pub spec: Digest,
     /// Whether HAProxy is running the candidate.
@@ -318,12 +318,12 @@ pub struct CertificateState {
 
 impl CertificateState {
     /// Returns whether `now_ms` is within the [`expiry_warning_period`].
-    pub fn is_ending(&self, now_ms: i64) -> bool {
+    pub fn is_expiring(&self, now_ms: i64) -> bool {
         let remaining_at = |from: i64| {
             let remaining_ms = self.not_after_ms.saturating_sub(from);
             Duration::from_millis(u64::try_from(remaining_ms).unwrap_or_default())
         };
-        remaining_at(now_ms) < near_end(remaining_at(self.not_before_ms), SOON)
+        remaining_at(now_ms) < expiry_warning_period(remaining_at(self.not_before_ms), MAX_EXPIRY_WARNING)
     }
 }
 
@@ -354,9 +354,9 @@ impl InstanceName {
 }
 
 impl std::str::FromStr for InstanceName {
-    type Err = TextError;
+    type Err = ParseValueError;
 
-    fn from_str(text: &str) -> Result<Self, TextError> {
+    fn from_str(text: &str) -> Result<Self, ParseValueError> {
         let is_region = |region: &str| {
             (1..=40).contains(&region.len())
                 && region
@@ -368,7 +368,7 @@ impl std::str::FromStr for InstanceName {
                 region: region.to_owned(),
                 id: id.to_owned(),
             }),
-            _ => Err(TextError::new(
+            _ => Err(ParseValueError::new(
                 text,
                 "is not an EC2 instance: use REGION/ID, such as eu-west-1/i-0123456789abcdef0",
             )),
@@ -397,7 +397,7 @@ pub enum ApplyState {
     Applied {
         revision: Revision,
         /// How the revision was applied.
-        change: Change,
+        change: ApplyMethod,
     },
     /// The revision could not be applied, and HAProxy keeps its previous configuration (a NACK).
     Failed {
@@ -432,7 +432,7 @@ pub struct EndpointsState {
 /// The way in which a configuration is applied to HAProxy, ordered from least to most disruptive.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
-pub enum Change {
+pub enum ApplyMethod {
     /// HAProxy already runs the configuration.
     #[default]
     Nothing,
@@ -444,7 +444,7 @@ pub enum Change {
     Start,
 }
 
-impl Change {
+impl ApplyMethod {
     /// Returns the name shown in status and plans.
     pub fn as_str(self) -> &'static str {
         match self {
@@ -470,19 +470,19 @@ pub struct DataPlane {
     pub handover: String,
     /// Why the process is running but not serving.
     #[serde(default)]
-    pub standstill: Option<Standstill>,
+    pub standstill: Option<StallReason>,
     /// The version of the installed binary, if it differs from the running version.
     #[serde(default)]
     pub installed: Option<String>,
     /// Recent crashes, if HAProxy keeps exiting.
     #[serde(default)]
-    pub ends: Option<RepeatedEnds>,
+    pub ends: Option<CrashLoop>,
 }
 
 /// The reason why a running HAProxy process is not serving.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
-pub enum Standstill {
+pub enum StallReason {
     /// The process was suspended by SIGSTOP, and SIGCONT would resume it.
     Stopped,
     /// The process does not respond.
@@ -494,7 +494,7 @@ pub enum Standstill {
 
 /// A series of unexpected HAProxy exits.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct RepeatedEnds {
+pub struct CrashLoop {
     pub count: u32,
     /// The time of the first exit, in Unix milliseconds by the node's clock.
     pub since_ms: i64,
@@ -504,16 +504,16 @@ pub struct RepeatedEnds {
 
 /// The backends of one HAProxy that have servers which are not up, truncated to fit into gossip.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct TroubledBackends {
+pub struct DegradedBackends {
     /// The worst backends, starting with those that have no usable server.
-    pub worst: Vec<BackendTrouble>,
+    pub worst: Vec<DegradedBackend>,
     /// The number of backends omitted from `worst`.
     pub more: u32,
 }
 
 /// A backend with servers that are not up, as seen by one HAProxy.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct BackendTrouble {
+pub struct DegradedBackend {
     pub backend: String,
     /// Whether no server accepts requests, so that clients get errors.
     pub is_down: bool,
@@ -529,9 +529,9 @@ pub struct BackendTrouble {
     pub since_ms: i64,
 }
 
-impl BackendTrouble {
+impl DegradedBackend {
     /// The maximum length of `down`.
-    pub const NAMED: usize = 4;
+    pub const MAX_LISTED_SERVERS: usize = 4;
 }
 
 /// Whether a node's HAProxy is serving.
@@ -574,23 +574,23 @@ pub struct NodeContext {
 
 /// Expiring certificates and hosts without a certificate, truncated to fit into gossip.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct TroubledCertificates {
+pub struct CertificateWarnings {
     /// Certificates that have expired or expire soon, earliest first.
-    pub ending: Vec<EndingCertificate>,
+    pub ending: Vec<ExpiringCertificate>,
     /// Frontends that route hosts which none of their certificates covers.
-    pub nameless: Vec<NamelessFrontend>,
+    pub nameless: Vec<UncoveredHosts>,
 }
 
-impl TroubledCertificates {
+impl CertificateWarnings {
     /// Drops the least important entry. Returns `false` if there was none.
-    pub fn leave_out_one(&mut self) -> bool {
+    pub fn drop_last(&mut self) -> bool {
         self.nameless.pop().is_some() || self.ending.pop().is_some()
     }
 }
 
 /// A certificate that has expired or expires soon.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct EndingCertificate {
+pub struct ExpiringCertificate {
     /// The name used in binds, or the file path.
     pub name: String,
     /// Whether it is a fleet certificate rather than a file on the node.
@@ -604,15 +604,15 @@ pub struct EndingCertificate {
 
 /// The hosts that a frontend routes, but that none of its certificates covers.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct NamelessFrontend {
+pub struct UncoveredHosts {
     pub frontend: String,
     /// The first few of the hosts, as written in the routes.
     pub hosts: Vec<String>,
 }
 
-impl NamelessFrontend {
+impl UncoveredHosts {
     /// The maximum length of `hosts`.
-    pub const NAMED: usize = 4;
+    pub const MAX_LISTED_HOSTS: usize = 4;
 }
 
 #[cfg(test)]
@@ -628,13 +628,13 @@ mod tests {
             not_after_ms: days * DAY,
             error: None,
         };
-        assert!(!valid_for(365).is_ending(344 * DAY));
-        assert!(valid_for(365).is_ending(344 * DAY + 1));
+        assert!(!valid_for(365).is_expiring(344 * DAY));
+        assert!(valid_for(365).is_expiring(344 * DAY + 1));
         // A 30-day certificate is renewed on day 20, before the warning starts.
-        assert!(!valid_for(30).is_ending(22 * DAY));
-        assert!(valid_for(30).is_ending(23 * DAY));
-        assert!(!valid_for(8).is_ending(6 * DAY));
-        assert!(valid_for(8).is_ending(6 * DAY + 1));
-        assert!(valid_for(9).is_ending(i64::MAX));
+        assert!(!valid_for(30).is_expiring(22 * DAY));
+        assert!(valid_for(30).is_expiring(23 * DAY));
+        assert!(!valid_for(8).is_expiring(6 * DAY));
+        assert!(valid_for(8).is_expiring(6 * DAY + 1));
+        assert!(valid_for(9).is_expiring(i64::MAX));
     }
 }

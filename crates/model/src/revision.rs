@@ -7,7 +7,7 @@ use data_encoding::{HEXLOWER, HEXLOWER_PERMISSIVE};
 use serde::{Deserialize, Serialize};
 use sha2::{Digest as _, Sha256};
 
-use crate::TextError;
+use crate::ParseValueError;
 
 crate::serde_as_text!(Revision, Digest);
 
@@ -43,7 +43,7 @@ pub struct Revision {
 
 impl Revision {
     /// The placeholder revision of a node that runs a local configuration. No document has it.
-    pub const OWN: Self = Self {
+    pub const LOCAL: Self = Self {
         term: Term(0),
         sequence: 0,
     };
@@ -60,11 +60,11 @@ impl fmt::Display for Revision {
 }
 
 impl FromStr for Revision {
-    type Err = TextError;
+    type Err = ParseValueError;
 
-    fn from_str(text: &str) -> Result<Self, TextError> {
+    fn from_str(text: &str) -> Result<Self, ParseValueError> {
         let invalid = || {
-            TextError::new(
+            ParseValueError::new(
                 text,
                 "is not a revision: use TERM.SEQUENCE, such as 3.17",
             )
@@ -95,7 +95,7 @@ impl Digest {
     }
 
     /// Returns the first 32 bits, for use as a short hash.
-    pub fn number(&self) -> u32 {
+    pub fn prefix_u32(&self) -> u32 {
         let [a, b, c, d, ..] = self.0;
         u32::from_be_bytes([a, b, c, d])
     }
@@ -120,13 +120,13 @@ impl fmt::Debug for Digest {
 }
 
 impl FromStr for Digest {
-    type Err = TextError;
+    type Err = ParseValueError;
 
-    fn from_str(text: &str) -> Result<Self, TextError> {
+    fn from_str(text: &str) -> Result<Self, ParseValueError> {
         let bytes = HEXLOWER_PERMISSIVE.decode(text.as_bytes()).ok();
         let digest = bytes.and_then(|bytes| bytes.try_into().ok()).map(Self);
         digest.ok_or_else(|| {
-            TextError::new(text, "is not a digest: expected 64 hexadecimal digits")
+            ParseValueError::new(text, "is not a digest: expected 64 hexadecimal digits")
         })
     }
 }
@@ -136,12 +136,12 @@ impl FromStr for Digest {
 /// IDs are ordered by revision and then by digest. Two digests for one revision indicate a conflict, in which the
 /// greater digest wins (invariant I3).
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
-pub struct Stamp {
+pub struct RevisionId {
     pub revision: Revision,
     pub digest: Digest,
 }
 
-impl fmt::Display for Stamp {
+impl fmt::Display for RevisionId {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.pad(&format!("{} ({})", self.revision, self.digest.short()))
     }

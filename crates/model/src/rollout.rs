@@ -13,12 +13,12 @@ use serde::{Deserialize, Serialize};
 
 use crate::name::NodeId;
 use crate::overrides::{Overrides, Provenance};
-use crate::revision::{Digest, Revision, Stamp};
+use crate::revision::{Digest, Revision, RevisionId};
 use crate::spec::RolloutRules;
 
 /// The difference between a spec and its candidate, as the replacement of one byte range.
 #[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Change {
+pub struct SpecPatch {
     /// The digest of the spec text that the patch applies to.
     pub of: Digest,
     /// The start of the replaced range.
@@ -32,7 +32,7 @@ pub struct Change {
 }
 
 /// Omits the replacement text, which may contain passwords.
-impl fmt::Debug for Change {
+impl fmt::Debug for SpecPatch {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("Change")
             .field("of", &self.of)
@@ -41,16 +41,16 @@ impl fmt::Debug for Change {
     }
 }
 
-impl Change {
+impl SpecPatch {
     /// The maximum size of the replacement text, which every write of the overrides sends to all nodes.
     pub const MAX_BYTES: usize = 1024 * 1024;
 
     /// Computes the patch that turns `old` into `new`.
     pub fn between(old: &str, new: &str) -> Self {
-        let from = alike(old.chars(), new.chars());
+        let from = common_prefix_len(old.chars(), new.chars());
         let old_rest = old.get(from..).unwrap_or_default();
         let new_rest = new.get(from..).unwrap_or_default();
-        let suffix_len = alike(old_rest.chars().rev(), new_rest.chars().rev());
+        let suffix_len = common_prefix_len(old_rest.chars().rev(), new_rest.chars().rev());
         let text = new_rest.get(..new_rest.len().saturating_sub(suffix_len));
         Self {
             of: Digest::of(old.as_bytes()),
@@ -74,7 +74,7 @@ impl Change {
 }
 
 /// Returns the length in bytes of the common prefix of two character sequences.
-fn alike(left: impl Iterator<Item = char>, right: impl Iterator<Item = char>) -> usize {
+fn common_prefix_len(left: impl Iterator<Item = char>, right: impl Iterator<Item = char>) -> usize {
     let common = left.zip(right).take_while(|(left, right)| left == right);
     common.map(|(left, _)| left.len_utf8()).sum()
 }
@@ -83,14 +83,14 @@ fn alike(left: impl Iterator<Item = char>, right: impl Iterator<Item = char>) ->
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Rollout {
     /// The patches that produce the candidate, one for each spec text that the rollout applies to.
-    pub changes: Vec<Change>,
+    pub changes: Vec<SpecPatch>,
     /// The digest of the candidate as submitted. It identifies the rollout even after edits have changed the candidate.
     pub given: Digest,
     /// The canary nodes.
     pub nodes: BTreeSet<NodeId>,
     /// The state of an automatic rollout; `None` for a manual canary.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub plan: Option<Plan>,
+    pub plan: Option<RolloutPlan>,
     /// The author, comment and deadline.
     #[serde(flatten)]
     pub provenance: Provenance,
@@ -98,7 +98,7 @@ pub struct Rollout {
 
 /// The rules and progress of an automatic rollout.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Plan {
+pub struct RolloutPlan {
     /// The spec's rollout rules when the rollout started.
     pub rules: RolloutRules,
     /// Frontends and backends whose regressions do not cause a rollback.
@@ -173,11 +173,11 @@ pub struct Promotion {
 }
 
 /// How long a paused rollout waits for a user before it expires.
-const WAITING: Duration = Duration::from_secs(24 * 3_600);
+const PAUSE_TIMEOUT: Duration = Duration::from_secs(24 * 3_600);
 /// The time by which a rollout's deadline exceeds the longest analysis of a wave.
-const SPARE: Duration = Duration::from_secs(60);
+const DEADLINE_MARGIN: Duration = Duration::from_secs(60);
 
-impl Plan {
+impl RolloutPlan {
     /// Creates a plan that starts at the first wave.
     pub fn new(rules: RolloutRules) -> Self {
         Self {
@@ -192,12 +192,12 @@ impl Plan {
     }
 
     /// Returns how long the rollout remains active if the leader does not renew it.
-    fn lasting(&self) -> Duration {
+    fn ttl(&self) -> Duration {
         let (settle, patience) = (self.rules.settle, self.rules.patience);
         match self.paused {
-            Some(_) => WAITING,
-            None if self.promoted.is_some() => settle.duration() + SPARE,
-            None => settle.max(patience).duration() + SPARE,
+            Some(_) => PAUSE_TIMEOUT,
+            None if self.promoted.is_some() => settle.duration() + DEADLINE_MARGIN,
+            None => settle.max(patience).duration() + DEADLINE_MARGIN,
         }
     }
 }
@@ -206,45 +206,45 @@ impl Rollout {
     /// Moves the deadline to one TTL after `now_ms`. A manual canary keeps its deadline.
     pub fn renew(&mut self, now_ms: i64) {
         if let Some(plan) = &self.plan {
-            let ttl_ms = i64::try_from(plan.lasting().as_millis()).unwrap_or(i64::MAX);
+            let ttl_ms = i64::try_from(plan.ttl().as_millis()).unwrap_or(i64::MAX);
             self.provenance.until_ms = Some(now_ms.saturating_add(ttl_ms));
         }
     }
 
     /// Returns whether the deadline is too close for the analysis of a wave that starts at `now_ms`.
-    pub fn is_short(&self, now_ms: i64) -> bool {
+    pub fn needs_renewal(&self, now_ms: i64) -> bool {
         let mut renewed = self.clone();
         renewed.renew(now_ms);
         let deadlines = renewed.provenance.until_ms.zip(self.provenance.until_ms);
-        let tolerance_ms = i64::try_from(SPARE.as_millis() / 2).unwrap_or(i64::MAX);
+        let tolerance_ms = i64::try_from(DEADLINE_MARGIN.as_millis() / 2).unwrap_or(i64::MAX);
         deadlines.is_some_and(|(needed, current)| needed.saturating_sub(current) > tolerance_ms)
     }
 
     /// Returns when and why the rollout was paused.
     pub fn paused(&self) -> Option<(i64, &str)> {
         let reason = self.plan.as_ref()?.paused.as_deref()?;
-        let timeout_ms = i64::try_from(WAITING.as_millis()).ok()?;
+        let timeout_ms = i64::try_from(PAUSE_TIMEOUT.as_millis()).ok()?;
         Some((self.provenance.until_ms?.saturating_sub(timeout_ms), reason))
     }
 
     /// Returns whether any of the patches produces the text with `digest`.
-    pub fn makes(&self, digest: Digest) -> bool {
+    pub fn has_candidate(&self, digest: Digest) -> bool {
         self.changes.iter().any(|patch| patch.makes == digest)
     }
 
     /// Returns whether both rollouts were started with the same candidate.
-    pub fn is_of(&self, other: &Self) -> bool {
+    pub fn has_same_candidate(&self, other: &Self) -> bool {
         self.given == other.given
     }
 
     /// Returns whether this automatic rollout's candidate was promoted to the spec revision `id`.
-    pub fn has_become(&self, id: Stamp) -> bool {
+    pub fn is_promoted_to(&self, id: RevisionId) -> bool {
         let Some(plan) = &self.plan else {
             return false;
         };
         match plan.promoted {
             Some(revision) => revision == id.revision,
-            None => self.makes(id.digest),
+            None => self.has_candidate(id.digest),
         }
     }
 
@@ -260,7 +260,7 @@ impl Rollout {
 
     /// Returns the patch for the spec with digest `spec`, or `None` if the rollout does not apply to that spec or was
     /// promoted.
-    pub fn change_of(&self, spec: Digest) -> Option<&Change> {
+    pub fn patch_for(&self, spec: Digest) -> Option<&SpecPatch> {
         if self.promoted().is_some() {
             return None;
         }
@@ -269,9 +269,9 @@ impl Rollout {
 
     /// Returns the rollout after an edit changes the spec from `old` to `new`, and the candidate to `candidate`. The
     /// patch for `old` is kept for nodes that have not received the new spec yet (invariant I19).
-    pub fn edited(&self, (old, new): (&str, &str), candidate: &str) -> Self {
-        let patch = self.change_of(Digest::of(old.as_bytes())).cloned();
-        let next = Change::between(new, candidate);
+    pub fn with_edit(&self, (old, new): (&str, &str), candidate: &str) -> Self {
+        let patch = self.patch_for(Digest::of(old.as_bytes())).cloned();
+        let next = SpecPatch::between(new, candidate);
         let changes = patch.filter(|patch| patch.of != next.of).into_iter();
         Self {
             changes: changes.chain([next]).collect(),
@@ -282,7 +282,7 @@ impl Rollout {
 
 /// The record of the last rollout that was rolled back.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct TakenBack {
+pub struct RollbackRecord {
     /// The digest of the candidate as submitted.
     pub spec: Digest,
     /// The canary nodes.
@@ -304,11 +304,11 @@ pub struct TakenBack {
 
 /// The configuration that a node should run.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Wanted<'a> {
+pub enum DesiredConfig<'a> {
     /// The node's local configuration.
-    Own,
+    Local,
     /// The candidate that this patch produces from the spec.
-    Candidate(&'a Change),
+    Candidate(&'a SpecPatch),
     /// The current spec.
     Spec,
 }
@@ -317,21 +317,21 @@ pub enum Wanted<'a> {
 ///
 /// `spec` is the digest of the newest spec that the node has stored. `now_ms` must use the same clock as the timestamps
 /// in `overrides`.
-pub fn wanted<'a>(
+pub fn desired_config<'a>(
     has_local_config: bool,
     spec: Digest,
     overrides: &'a Overrides,
     now_ms: i64,
     node: &NodeId,
-) -> Wanted<'a> {
+) -> DesiredConfig<'a> {
     if has_local_config {
-        return Wanted::Own;
+        return DesiredConfig::Local;
     }
     let rollout = overrides.rollout.as_deref();
-    let rollout = rollout.filter(|rollout| rollout.provenance.holds(now_ms));
+    let rollout = rollout.filter(|rollout| rollout.provenance.is_active(now_ms));
     let rollout = rollout.filter(|rollout| rollout.nodes.contains(node));
-    let patch = rollout.and_then(|rollout| rollout.change_of(spec));
-    patch.map_or(Wanted::Spec, Wanted::Candidate)
+    let patch = rollout.and_then(|rollout| rollout.patch_for(spec));
+    patch.map_or(DesiredConfig::Spec, DesiredConfig::Candidate)
 }
 
 #[cfg(test)]

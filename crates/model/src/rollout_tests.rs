@@ -22,7 +22,7 @@ fn overrides(until_ms: i64) -> Overrides {
     };
     Overrides {
         rollout: Some(Arc::new(Rollout {
-            changes: vec![Change::between(OLD, NEW)],
+            changes: vec![SpecPatch::between(OLD, NEW)],
             given: digest(NEW),
             nodes: [node("lb3")].into(),
             plan: None,
@@ -33,22 +33,22 @@ fn overrides(until_ms: i64) -> Overrides {
 }
 
 /// Returns the spec text that a node should run.
-fn runs(node_id: &str, spec: &str, overrides: &Overrides, now_ms: i64) -> String {
-    match wanted(false, digest(spec), overrides, now_ms, &node(node_id)) {
-        Wanted::Candidate(patch) => patch.apply(spec).unwrap(),
-        Wanted::Own | Wanted::Spec => spec.to_owned(),
+fn desired_text(node_id: &str, spec: &str, overrides: &Overrides, now_ms: i64) -> String {
+    match desired_config(false, digest(spec), overrides, now_ms, &node(node_id)) {
+        DesiredConfig::Candidate(patch) => patch.apply(spec).unwrap(),
+        DesiredConfig::Local | DesiredConfig::Spec => spec.to_owned(),
     }
 }
 
 #[test]
 fn canary_runs_candidate_until_deadline() {
     let overrides = overrides(10);
-    assert_eq!(runs("lb3", OLD, &overrides, 9), NEW);
-    assert_eq!(runs("lb3", OLD, &overrides, 10), OLD);
-    assert_eq!(runs("lb1", OLD, &overrides, 9), OLD);
+    assert_eq!(desired_text("lb3", OLD, &overrides, 9), NEW);
+    assert_eq!(desired_text("lb3", OLD, &overrides, 10), OLD);
+    assert_eq!(desired_text("lb1", OLD, &overrides, 9), OLD);
     assert_eq!(
-        wanted(true, digest(OLD), &overrides, 9, &node("lb3")),
-        Wanted::Own
+        desired_config(true, digest(OLD), &overrides, 9, &node("lb3")),
+        DesiredConfig::Local
     );
 }
 
@@ -56,7 +56,7 @@ fn canary_runs_candidate_until_deadline() {
 fn rollout_does_not_apply_to_another_spec() {
     let overrides = overrides(10);
     for other in ["version: 1\n", NEW] {
-        assert_eq!(runs("lb3", other, &overrides, 9), other);
+        assert_eq!(desired_text("lb3", other, &overrides, 9), other);
     }
 }
 
@@ -69,26 +69,26 @@ fn spec_edit_is_applied_to_candidate() {
         ..Overrides::default()
     };
     let before = overrides(10).rollout.unwrap();
-    let after = overrides_with(before.edited((OLD, &edited), &candidate));
+    let after = overrides_with(before.with_edit((OLD, &edited), &candidate));
     // A node may store the overrides and the edited spec in either order.
-    assert_eq!(runs("lb3", OLD, &after, 9), NEW);
-    assert_eq!(runs("lb3", &edited, &after, 9), candidate);
-    assert_eq!(runs("lb1", &edited, &after, 9), edited);
+    assert_eq!(desired_text("lb3", OLD, &after, 9), NEW);
+    assert_eq!(desired_text("lb3", &edited, &after, 9), candidate);
+    assert_eq!(desired_text("lb1", &edited, &after, 9), edited);
     let rollout = after.rollout.unwrap();
-    assert!(rollout.makes(digest(NEW)) && rollout.makes(digest(&candidate)));
+    assert!(rollout.has_candidate(digest(NEW)) && rollout.has_candidate(digest(&candidate)));
     assert_eq!(rollout.given, digest(NEW));
 
-    let next = rollout.edited((&edited, &edit(&edited)), &edit(&candidate));
+    let next = rollout.with_edit((&edited, &edit(&edited)), &edit(&candidate));
     assert_eq!(next.changes.len(), 2);
-    assert_eq!(runs("lb3", &edited, &overrides_with(next), 9), candidate);
+    assert_eq!(desired_text("lb3", &edited, &overrides_with(next), 9), candidate);
     // The spec already contained the edit, so only the candidate changes.
-    let candidate_only = overrides_with(before.edited((OLD, OLD), &candidate));
-    assert_eq!(runs("lb3", OLD, &candidate_only, 9), candidate);
+    let candidate_only = overrides_with(before.with_edit((OLD, OLD), &candidate));
+    assert_eq!(desired_text("lb3", OLD, &candidate_only, 9), candidate);
 }
 
 #[test]
 fn patch_rejects_other_text() {
-    let patch = Change::between(OLD, NEW);
+    let patch = SpecPatch::between(OLD, NEW);
     for other in ["", "version: 1\nbackends: [{name: web}]\n", "é"] {
         assert_eq!(patch.apply(other), None, "{other}");
     }
@@ -101,90 +101,90 @@ proptest! {
 
     #[test]
     fn patch_turns_old_text_into_new(old in "[aé\n]{0,12}", new in "[aé\n]{0,12}") {
-        let change = Change::between(&old, &new);
-        let read: Change = serde_json::from_str(&serde_json::to_string(&change).unwrap()).unwrap();
+        let change = SpecPatch::between(&old, &new);
+        let read: SpecPatch = serde_json::from_str(&serde_json::to_string(&change).unwrap()).unwrap();
         prop_assert_eq!(read.apply(&old), Some(new));
     }
 }
 
 /// A request to the leader.
 #[derive(Debug, Clone, Copy)]
-enum Asked {
-    Begin,
+enum Operation {
+    Start,
     Edit,
     Abort,
     Promote,
     /// Applies the initial spec again.
-    Return,
+    Revert,
 }
 
-const ALL: [Asked; 5] = [
-    Asked::Begin,
-    Asked::Edit,
-    Asked::Abort,
-    Asked::Promote,
-    Asked::Return,
+const OPERATIONS: [Operation; 5] = [
+    Operation::Start,
+    Operation::Edit,
+    Operation::Abort,
+    Operation::Promote,
+    Operation::Revert,
 ];
 
 /// The spec and the overrides after a write.
 #[derive(Debug, Clone)]
-struct Written {
+struct Snapshot {
     spec: String,
     overrides: Overrides,
     /// The index of the operation that started the active rollout.
-    trial: Option<usize>,
+    started_by: Option<usize>,
 }
 
 /// Performs `operation`, and appends each write to `history` in the order in which a leader makes them.
-fn write(history: &mut Vec<Written>, index: usize, operation: Asked) {
+fn perform(history: &mut Vec<Snapshot>, index: usize, operation: Operation) {
     let mut state = history.last().unwrap().clone();
     let spec_digest = digest(&state.spec);
-    let rollout = state.overrides.rollout_beside(spec_digest).cloned();
+    let rollout = state.overrides.rollout_for(spec_digest).cloned();
     let candidate = rollout.as_ref().map(|rollout| {
-        let patch = rollout.change_of(spec_digest).unwrap();
+        let patch = rollout.patch_for(spec_digest).unwrap();
         patch.apply(&state.spec).unwrap()
     });
     let edited = |text: &str| format!("{text}edit {index}\n");
     match (operation, rollout.zip(candidate)) {
-        (Asked::Begin, _) => {
+        (Operation::Start, _) => {
             let candidate = format!("{}try {index}\n", state.spec);
             let rollout = Rollout {
-                changes: vec![Change::between(&state.spec, &candidate)],
+                changes: vec![SpecPatch::between(&state.spec, &candidate)],
                 given: digest(&candidate),
                 ..Rollout::clone(overrides(10).rollout.as_ref().unwrap())
             };
             state.overrides.rollout = Some(Arc::new(rollout));
-            state.trial = Some(index);
+            state.started_by = Some(index);
             history.push(state);
         }
-        (Asked::Edit, active) => {
+        (Operation::Edit, active) => {
             let next = edited(&state.spec);
             if let Some((rollout, candidate)) = active {
-                let rollout = rollout.edited((&state.spec, &next), &edited(&candidate));
+                let rollout = rollout.with_edit((&state.spec, &next), &edited(&candidate));
                 state.overrides.rollout = Some(Arc::new(rollout));
                 history.push(state.clone());
             }
             state.spec = next;
             history.push(state);
         }
-        (Asked::Abort, Some(_)) => {
-            state.overrides.take_back("it was aborted".into(), 9);
-            state.trial = None;
+        (Operation::Abort, Some(_)) => {
+            state.overrides.roll_back("it was aborted".into(), 9);
+            state.started_by = None;
             history.push(state);
         }
-        (Asked::Promote, Some((_, candidate))) => {
-            (state.spec, state.trial) = (candidate, None);
+        (Operation::Promote, Some((_, candidate))) => {
+            (state.spec, state.started_by) = (candidate, None);
             history.push(state);
         }
-        (Asked::Abort | Asked::Promote, None) => {}
-        (Asked::Return, _) => {
+        (Operation::Abort | Operation::Promote, None) => {}
+        (Operation::Revert, _) => {
             let next = history[0].spec.clone();
-            if next != state.spec && state.overrides.rollout_beside(digest(&next)).is_some() {
-                state.overrides.take_back("another was written".into(), 9);
-                state.trial = None;
+            if next != state.spec && state.overrides.rollout_for(digest(&next)).is_some() {
+                state.overrides.roll_back("another was written".into(), 9);
+                state.started_by = None;
                 history.push(state.clone());
             }
-            state.trial = state.trial.filter(|_| next == state.spec);
+            state.started_by = state.started_by.filter(|_| next == state.spec);
             state.spec = next;
             history.push(state);
         }
@@ -197,32 +197,32 @@ fn write(history: &mut Vec<Written>, index: usize, operation: Asked) {
 fn desired_config_is_correct_in_any_delivery_order() {
     let histories = 5_usize.pow(5);
     for code in 0..histories {
-        let operations = (0..5).map(|digit| ALL[code / 5_usize.pow(digit) % 5]);
+        let operations = (0..5).map(|digit| OPERATIONS[code / 5_usize.pow(digit) % 5]);
         let operations: Vec<_> = operations.collect();
-        let mut history = vec![Written {
+        let mut history = vec![Snapshot {
             spec: "spec\n".into(),
             overrides: Overrides::default(),
-            trial: None,
+            started_by: None,
         }];
         for (index, operation) in operations.iter().enumerate() {
-            write(&mut history, index, *operation);
+            perform(&mut history, index, *operation);
         }
         for spec in history.iter().map(|snapshot| &snapshot.spec) {
             for other in &history {
-                let text = runs("lb3", spec, &other.overrides, 9);
+                let text = desired_text("lb3", spec, &other.overrides, 9);
                 let contains = |edit: &&str| text.lines().any(|line| line == *edit);
                 let edits = spec.lines().filter(|line| line.starts_with("edit "));
                 let lost: Vec<_> = edits.filter(|edit| !contains(edit)).collect();
                 assert!(lost.is_empty(), "{operations:?}: {text} lacks {lost:?}");
-                assert_eq!(runs("lb1", spec, &other.overrides, 9), *spec);
+                assert_eq!(desired_text("lb1", spec, &other.overrides, 9), *spec);
             }
         }
         // A node that misses no write runs the candidate exactly as long as the rollout is active.
         for state in &history {
-            let text = runs("lb3", &state.spec, &state.overrides, 9);
+            let text = desired_text("lb3", &state.spec, &state.overrides, 9);
             let running = text.lines().rfind(|line| line.starts_with("try "));
             let running = running.filter(|_| text != state.spec);
-            let expected = state.trial.map(|started_by| format!("try {started_by}"));
+            let expected = state.started_by.map(|started_by| format!("try {started_by}"));
             assert_eq!(running, expected.as_deref(), "{operations:?}: {text}");
         }
     }
@@ -231,24 +231,24 @@ fn desired_config_is_correct_in_any_delivery_order() {
 #[test]
 fn promoted_rollout_has_no_canaries() {
     let mut rollout = Rollout::clone(overrides(10).rollout.as_deref().unwrap());
-    let revision_id = |sequence, text: &str| Stamp {
+    let revision_id = |sequence, text: &str| RevisionId {
         revision: Revision::new(crate::Term(1), sequence),
         digest: digest(text),
     };
-    assert!(!rollout.has_become(revision_id(2, NEW)));
-    rollout.plan = Some(Plan::new(RolloutRules::default()));
+    assert!(!rollout.is_promoted_to(revision_id(2, NEW)));
+    rollout.plan = Some(RolloutPlan::new(RolloutRules::default()));
     rollout.renew(0);
     // The deadline is the longest analysis of a wave plus one minute.
     assert_eq!(rollout.provenance.until_ms, Some(660_000));
-    assert!(!rollout.is_short(1_000));
-    assert!(rollout.is_short(60_000));
-    assert!(rollout.has_become(revision_id(2, NEW)) && !rollout.has_become(revision_id(2, OLD)));
+    assert!(!rollout.needs_renewal(1_000));
+    assert!(rollout.needs_renewal(60_000));
+    assert!(rollout.is_promoted_to(revision_id(2, NEW)) && !rollout.is_promoted_to(revision_id(2, OLD)));
     rollout.plan.as_mut().unwrap().promoted = Some(revision_id(2, NEW).revision);
-    assert!(!rollout.has_become(revision_id(3, NEW)));
+    assert!(!rollout.is_promoted_to(revision_id(3, NEW)));
     // The previous spec is current again.
-    assert_eq!(rollout.change_of(digest(OLD)), None);
+    assert_eq!(rollout.patch_for(digest(OLD)), None);
     let mut overrides = overrides(10);
     overrides.rollout = Some(Arc::new(rollout));
-    overrides.take_back("it is over".into(), 9);
+    overrides.roll_back("it is over".into(), 9);
     assert_eq!((overrides.rollout, overrides.tried), (None, None));
 }

@@ -3,12 +3,12 @@
 /// The error returned when a string is not a valid value. It quotes the first 80 characters of the input.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error("{excerpt:?} {reason}")]
-pub struct TextError {
+pub struct ParseValueError {
     excerpt: String,
     reason: &'static str,
 }
 
-impl TextError {
+impl ParseValueError {
     /// Creates an error whose message is the quoted `text` followed by `reason`, such as `is not a revision: use …`.
     pub fn new(text: &str, reason: &'static str) -> Self {
         let excerpt = text.chars().take(80).collect();

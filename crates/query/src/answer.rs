@@ -14,7 +14,7 @@ pub use crate::v1::{
 };
 
 /// The maximum number of verdicts in an answer. The most severe are kept.
-pub const MOST_VERDICTS: usize = 100;
+pub const MAX_VERDICTS: usize = 100;
 
 impl Standing {
     /// Returns the exit status of a monitoring plugin.
@@ -44,8 +44,8 @@ impl Standing {
     /// Returns the more severe of two statuses. CRITICAL outranks UNKNOWN, because one failure fails the check, and
     /// UNKNOWN outranks WARNING and OK.
     #[must_use]
-    pub fn and(self, other: Self) -> Self {
-        if other.weight() > self.weight() {
+    pub fn worst(self, other: Self) -> Self {
+        if other.severity() > self.severity() {
             other
         } else {
             self
@@ -53,7 +53,7 @@ impl Standing {
     }
 
     /// Returns a rank that is higher for a more severe status.
-    pub(crate) fn weight(self) -> u8 {
+    pub(crate) fn severity(self) -> u8 {
         match self {
             Self::Ok => 0,
             Self::Warning => 1,
@@ -115,24 +115,24 @@ impl Answer {
     }
 
     /// Returns whether `verdict` needs its own line. It does not if the listed problems already cover it.
-    fn tells(&self, verdict: &Verdict) -> bool {
+    fn should_print(&self, verdict: &Verdict) -> bool {
         self.problems.is_empty() || !verdict.standing().is_known()
     }
 
     /// Formats the plugin output: the summary line with the performance data, then the problems and per-node details.
-    pub fn lines(&self) -> String {
+    pub fn plugin_output(&self) -> String {
         let name = self.check.to_uppercase();
-        let summary = plain(&self.summary);
+        let summary = sanitize(&self.summary);
         let mut text = format!("{name} {} - {summary}", self.standing());
         if !self.performance.is_empty() {
             let performance: Vec<_> = self.performance.iter().map(ToString::to_string).collect();
             text = format!("{text} | {}", performance.join(" "));
         }
         for problem in self.problems.iter().cloned() {
-            text.push_str(&told(&problem.into()));
+            text.push_str(&format_problem(&problem.into()));
         }
-        for verdict in self.verdicts.iter().filter(|verdict| self.tells(verdict)) {
-            let (standing, message) = (verdict.standing(), plain(&verdict.words));
+        for verdict in self.verdicts.iter().filter(|verdict| self.should_print(verdict)) {
+            let (standing, message) = (verdict.standing(), sanitize(&verdict.words));
             text = format!("{text}\n{}: {standing}: {message}", verdict.node_id);
         }
         if self.omitted > 0 {
@@ -142,7 +142,7 @@ impl Answer {
             text = format!(
                 "{text}\n{}: no response: {}",
                 missing.node_id,
-                plain(&missing.reason)
+                sanitize(&missing.reason)
             );
         }
         text
@@ -150,20 +150,20 @@ impl Answer {
 }
 
 /// Formats a problem as up to three lines, each preceded by a newline.
-fn told(problem: &Problem) -> String {
-    let (level, sentence) = (problem.level, plain(&problem.sentence));
-    let nodes = plain(&problem.named_nodes());
+fn format_problem(problem: &Problem) -> String {
+    let (level, sentence) = (problem.level, sanitize(&problem.sentence));
+    let nodes = sanitize(&problem.node_list());
     let mut text = format!("\n{level}: {sentence} ({nodes}) [{}]", problem.id);
     for line in [&problem.cause, &problem.next] {
         if !line.is_empty() {
-            text = format!("{text}\n  {}", plain(line));
+            text = format!("{text}\n  {}", sanitize(line));
         }
     }
     text
 }
 
 /// Replaces control characters and `|`, which would end the line or start the performance data.
-fn plain(text: &str) -> String {
+fn sanitize(text: &str) -> String {
     let is_safe = |c: char| c != '|' && !c.is_control();
     text
         .chars()
@@ -189,8 +189,8 @@ mod tests {
             (Unknown, Critical, Critical),
             (Critical, Warning, Critical),
         ] {
-            assert_eq!(left.and(right), expected, "{left} {right}");
-            assert_eq!(right.and(left), expected, "{right} {left}");
+            assert_eq!(left.worst(right), expected, "{left} {right}");
+            assert_eq!(right.worst(left), expected, "{right} {left}");
         }
     }
 
@@ -206,7 +206,7 @@ mod tests {
             ..Answer::unknown("connections", "123 of them|\nnow")
         };
         assert_eq!(
-            answer.lines(),
+            answer.plugin_output(),
             "CONNECTIONS UNKNOWN - 123 of them  now | current=123;500;800;0 lbs=3;;;0"
         );
     }

@@ -7,7 +7,7 @@ pub struct Column {
     pub name: &'static str,
     pub is_number: bool,
     /// The description in the manual.
-    pub meaning: &'static str,
+    pub description: &'static str,
 }
 
 /// Returns the column called `name`, or `None` if no known HAProxy version has it.
@@ -25,12 +25,12 @@ const RENAMED: &[(&str, &str)] = &[
 ];
 
 /// Returns the new name for a renamed column's old name, and vice versa.
-pub fn other_name(name: &str) -> Option<&'static str> {
-    other(RENAMED, name)
+pub fn alias(name: &str) -> Option<&'static str> {
+    find_alias(RENAMED, name)
 }
 
 /// Returns the other name of the pair that contains `name`.
-pub(crate) fn other(pairs: &[(&'static str, &'static str)], name: &str) -> Option<&'static str> {
+pub(crate) fn find_alias(pairs: &[(&'static str, &'static str)], name: &str) -> Option<&'static str> {
     pairs.iter().find_map(|(older, newer)| match name {
         name if name == *older => Some(*newer),
         name if name == *newer => Some(*older),
@@ -42,7 +42,7 @@ const fn number(name: &'static str, description: &'static str) -> Column {
     Column {
         name,
         is_number: true,
-        meaning: description,
+        description,
     }
 }
 
@@ -50,7 +50,7 @@ const fn text(name: &'static str, description: &'static str) -> Column {
     Column {
         name,
         is_number: false,
-        meaning: description,
+        description,
     }
 }
 

@@ -100,8 +100,8 @@ const FIELDS: &[(&str, bool)] = &[
 const RENAMED: &[(&str, &str)] = &[("TotalSplicdedBytesOut", "TotalSplicedBytesOut")];
 
 /// Returns the new name for a renamed field's old name, and vice versa.
-pub fn other_name(name: &str) -> Option<&'static str> {
-    columns::other(RENAMED, name)
+pub fn alias(name: &str) -> Option<&'static str> {
+    columns::find_alias(RENAMED, name)
 }
 
 /// Returns whether the field `name` is numeric, or `None` if no known HAProxy version has it.
@@ -128,7 +128,7 @@ impl ProcessInfo {
 
     /// Formats the selected fields as lines that [`Self::parse`] accepts.
     pub fn lines(&self, selection: &Columns) -> String {
-        let fields = self.0.iter().filter(|(name, _)| selection.has(name));
+        let fields = self.0.iter().filter(|(name, _)| selection.contains(name));
         fields
             .map(|(name, value)| format!("{name}: {value}\n"))
             .collect()

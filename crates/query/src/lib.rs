@@ -1,15 +1,15 @@
 //! Checks and queries across all load balancers, such as whether a backend can tolerate a rolling restart.
 //!
-//! A query is either a built-in [`Check`] or a Common Expression Language (CEL) [`Expression`]. Both run as a
+//! A query is either a built-in [`Validator`] or a Common Expression Language (CEL) [`Expression`]. Both run as a
 //! map-reduce:
 //!
 //! 1. The query describes the data that it needs from each load balancer as a [`PartRequest`].
 //! 2. *Map*: each node reduces its local [`NodeReading`] to a small [`Part`] with [`PartRequest::extract`].
-//! 3. *Reduce*: the querying node collects the parts in [`GatheredParts`] and calls [`Check::answer`] or
+//! 3. *Reduce*: the querying node collects the parts in [`GatheredParts`] and calls [`Validator::answer`] or
 //!    [`Expression::answer`].
 //!
 //! A check produces an [`Answer`] in the format of a Nagios plugin, with a [`Standing`] of OK, WARNING, CRITICAL or
-//! UNKNOWN. An expression produces an [`Evaluation`] with a JSON value. [`Overview`] and [`losses`] are predefined
+//! UNKNOWN. An expression produces an [`Evaluation`] with a JSON value. [`Overview`] and [`service_losses`] are predefined
 //! expressions for the CLI and the dashboard, and [`Problem`] is an entry of `hafleet status`.
 //!
 //! This crate performs no I/O. The caller chooses the nodes, the transport and the timeouts: an agent queries its
@@ -30,18 +30,18 @@ pub mod tally;
 pub mod wire;
 
 pub use answer::{Answer, Datum, Missing, Standing, Verdict};
-pub use checks::{Check, Share};
+pub use checks::{Check, Percentage};
 pub use expression::{Evaluation, Expression, ExpressionError};
 pub use hafleet_statistics::{
     self as statistics, Row, RowKind, Selection, Statistics, StatisticsError,
 };
 pub use info::ProcessInfo;
 pub use overview::Overview;
-pub use part::{Asked, Part, Reading, Wanted};
+pub use part::{GatheredParts, Part, NodeReading, PartRequest};
 pub use problem::{Level, Problem};
 pub use server::ServerState;
 pub use tally::Tally;
-pub use wire::BadAnswer;
+pub use wire::InvalidResponseError;
 
 /// Types generated from `proto/hafleet/v1/query.proto`. The crate uses them directly, as well as on the wire.
 #[allow(

@@ -9,7 +9,7 @@ use crate::Expression;
 
 /// Builds a query for the serving servers, per load balancer, in the backends of `removed`. Returns `None` if `removed`
 /// is empty.
-pub fn question(removed: &[ServerPath]) -> Option<Expression> {
+pub fn serving_servers_query(removed: &[ServerPath]) -> Option<Expression> {
     if removed.is_empty() {
         return None;
     }
@@ -26,14 +26,14 @@ pub fn question(removed: &[ServerPath]) -> Option<Expression> {
 /// Each phrase completes "clients lose …".
 pub fn last_servers(removed: &[ServerPath], answer: Value) -> Vec<String> {
     let serving: Vec<_> = serde_json::from_value(answer).unwrap_or_default();
-    let emptied = emptied(removed, &serving).into_iter();
+    let emptied = emptied_backends(removed, &serving).into_iter();
     emptied
         .map(|backend| format!("the last available server of {backend}"))
         .collect()
 }
 
 /// Returns the backends that have no serving server other than `removed` on at least one load balancer.
-fn emptied<'s>(removed: &[ServerPath], serving: &'s [Vec<ServerPath>]) -> BTreeSet<&'s str> {
+fn emptied_backends<'s>(removed: &[ServerPath], serving: &'s [Vec<ServerPath>]) -> BTreeSet<&'s str> {
     let removed: BTreeSet<_> = removed.iter().collect();
     let emptied = serving.iter().flat_map(|serving| {
         let (lost, remaining): (Vec<_>, Vec<_>) =
@@ -58,7 +58,7 @@ mod tests {
     #[test]
     fn query_compiles_for_any_server_name() {
         for server in ["app/s1", "app/10.0.0.1:80"] {
-            question(&servers(&[server])).unwrap();
+            serving_servers_query(&servers(&[server])).unwrap();
         }
     }
 
@@ -67,7 +67,7 @@ mod tests {
         let emptied_with = |serving: &[&[&str]]| {
             let serving: Vec<_> = serving.iter().map(|names| servers(names)).collect();
             let removed = servers(&["app/s1", "app/s2", "api/s1"]);
-            let emptied = emptied(&removed, &serving).into_iter();
+            let emptied = emptied_backends(&removed, &serving).into_iter();
             emptied.collect::<Vec<_>>().join(" ")
         };
         assert_eq!(emptied_with(&[&["app/s1", "app/s2", "app/s3", "api/s2"]]), "");

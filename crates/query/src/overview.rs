@@ -3,7 +3,7 @@
 use serde::Serialize;
 use serde_json::Value;
 
-use crate::statistics::{self, Figures, RowKind};
+use crate::statistics::{self, TrafficTotals, RowKind};
 use crate::{Evaluation, Expression, ExpressionError, Missing, ServerState};
 
 /// A snapshot of the fleet.
@@ -84,14 +84,14 @@ impl Traffic {
     }
 
     /// Parses the [`COLUMNS`] cells of a backend or server.
-    fn of(kind: RowKind, cells: &[String]) -> Option<Self> {
-        let number = numbers(cells)?;
+    fn from_cells(kind: RowKind, cells: &[String]) -> Option<Self> {
+        let number = column_lookup(cells)?;
         let value = |column| number(column).unwrap_or_default();
         Some(Self {
             sessions: value("scur"),
             queue: value("qcur"),
             rate: value("rate"),
-            errors: statistics::errors(kind, &number),
+            errors: statistics::count_errors(kind, &number),
         })
     }
 }
@@ -102,7 +102,7 @@ const COLUMNS: [&str; 7] = [
 ];
 
 /// Returns a function that looks up a column of [`COLUMNS`] in `cells`.
-fn numbers(cells: &[String]) -> Option<impl Fn(&str) -> Option<u64>> {
+fn column_lookup(cells: &[String]) -> Option<impl Fn(&str) -> Option<u64>> {
     let cells: &[String; COLUMNS.len()] = cells.try_into().ok()?;
     Some(move |column: &str| {
         let index = COLUMNS.iter().position(|name| *name == column)?;
@@ -115,8 +115,8 @@ impl Overview {
     ///
     /// # Errors
     /// Fails only if a column has been renamed, which would be a bug.
-    pub fn question() -> Result<Expression, ExpressionError> {
-        Self::question_with("'', '', ''")
+    pub fn query() -> Result<Expression, ExpressionError> {
+        Self::query_with("'', '', ''")
     }
 
     /// Like [`Self::query`], but includes the requests and errors of old processes that are draining or have exited.
@@ -124,13 +124,13 @@ impl Overview {
     ///
     /// # Errors
     /// See [`Self::query`].
-    pub fn question_over_reloads() -> Result<Expression, ExpressionError> {
+    pub fn query_across_reloads() -> Result<Expression, ExpressionError> {
         let counter = |name| format!("has(lb.{name}) ? string(lb.{name}) : ''");
         let counters = ["connections", "request_rate", "errors"].map(counter);
-        Self::question_with(&counters.join(", "))
+        Self::query_with(&counters.join(", "))
     }
 
-    fn question_with(counters: &str) -> Result<Expression, ExpressionError> {
+    fn query_with(counters: &str) -> Result<Expression, ExpressionError> {
         let cells = |row: &str| {
             let cell = |column| format!("has({row}.{column}) ? string({row}.{column}) : ''");
             COLUMNS.map(cell).join(", ")
@@ -155,14 +155,14 @@ impl Overview {
     ///
     /// # Errors
     /// Fails with a message if the query has no value or the value has an unexpected format.
-    pub fn of(evaluation: Evaluation) -> Result<Self, String> {
+    pub fn from_evaluation(evaluation: Evaluation) -> Result<Self, String> {
         let value = evaluation.outcome.map_err(|message| {
             let missing = evaluation.missing.first();
             let reason =
                 missing.map(|missing| format!(" ({}: {})", missing.node_id, missing.reason));
             format!("{message}{}", reason.unwrap_or_default())
         })?;
-        let nodes = nodes(value).ok_or("the agent's response has an unknown format")?;
+        let nodes = parse_nodes(value).ok_or("the agent's response has an unknown format")?;
         Ok(Self {
             nodes,
             missing: evaluation.missing,
@@ -170,10 +170,10 @@ impl Overview {
     }
 }
 
-fn nodes(value: Value) -> Option<Vec<NodeView>> {
+fn parse_nodes(value: Value) -> Option<Vec<NodeView>> {
     let lbs: Vec<Vec<Vec<String>>> = serde_json::from_value(value).ok()?;
     lbs.iter()
-        .map(|rows| node(rows))
+        .map(|rows| parse_node(rows))
         .collect::<Option<Vec<_>>>()
         .map(|mut nodes| {
             nodes.sort_by(|left, right| left.id.cmp(&right.id));
@@ -181,7 +181,7 @@ fn nodes(value: Value) -> Option<Vec<NodeView>> {
         })
 }
 
-fn node(rows: &[Vec<String>]) -> Option<NodeView> {
+fn parse_node(rows: &[Vec<String>]) -> Option<NodeView> {
     let (first, rows) = rows.split_first()?;
     let [
         kind,
@@ -211,17 +211,17 @@ fn node(rows: &[Vec<String>]) -> Option<NodeView> {
         ..NodeView::default()
     };
     // The rows cover only the current HAProxy process.
-    let mut counters = Figures::default();
+    let mut counters = TrafficTotals::default();
     for row in rows {
         let (kind, cells) = row.split_first()?;
         match kind.as_str() {
-            "frontend" => counters.add_row(RowKind::Frontend, numbers(cells)?),
+            "frontend" => counters.add_row(RowKind::Frontend, column_lookup(cells)?),
             "backend" => {
                 let (text_cells, cells) = cells.split_at_checked(2)?;
-                counters.add_row(RowKind::Backend, numbers(cells)?);
-                node.backends.push(backend(text_cells, cells)?);
+                counters.add_row(RowKind::Backend, column_lookup(cells)?);
+                node.backends.push(parse_backend(text_cells, cells)?);
             }
-            "server" => node.servers.push(server(cells)?),
+            "server" => node.servers.push(parse_server(cells)?),
             _ => return None,
         }
     }
@@ -236,16 +236,16 @@ fn node(rows: &[Vec<String>]) -> Option<NodeView> {
     (kind == "node").then_some(node)
 }
 
-fn backend(text_cells: &[String], cells: &[String]) -> Option<BackendView> {
+fn parse_backend(text_cells: &[String], cells: &[String]) -> Option<BackendView> {
     let [name, status] = text_cells else { return None };
     Some(BackendView {
         name: name.clone(),
         status: status.clone(),
-        traffic: Traffic::of(RowKind::Backend, cells)?,
+        traffic: Traffic::from_cells(RowKind::Backend, cells)?,
     })
 }
 
-fn server(cells: &[String]) -> Option<ServerView> {
+fn parse_server(cells: &[String]) -> Option<ServerView> {
     let (text_cells, cells) = cells.split_at_checked(9)?;
     let [
         backend,
@@ -277,7 +277,7 @@ fn server(cells: &[String]) -> Option<ServerView> {
         detail: details.collect::<Vec<_>>().join(": "),
         seconds: seconds.parse().ok()?,
         weight: weight.parse().ok()?,
-        traffic: Traffic::of(RowKind::Server, cells)?,
+        traffic: Traffic::from_cells(RowKind::Server, cells)?,
     })
 }
 
@@ -287,16 +287,16 @@ mod tests {
 
     use super::*;
 
-    fn of(value: Value) -> Result<Overview, String> {
-        Overview::of(Evaluation {
+    fn parse(value: Value) -> Result<Overview, String> {
+        Overview::from_evaluation(Evaluation {
             outcome: Ok(value),
-            asked: 1,
+            queried: 1,
             missing: Vec::new(),
         })
     }
 
     /// Returns a query result for one load balancer with the given node totals.
-    fn lb(counters: [&str; 3]) -> Value {
+    fn lb_result(counters: [&str; 3]) -> Value {
         let [connections, rate, errors] = counters;
         json!([[
             [
@@ -326,9 +326,9 @@ mod tests {
 
     #[test]
     fn queries_compile_and_results_parse() {
-        Overview::question().unwrap();
-        Overview::question_over_reloads().unwrap();
-        let overview = of(lb(["9", "40", "7"])).unwrap();
+        Overview::query().unwrap();
+        Overview::query_across_reloads().unwrap();
+        let overview = parse(lb_result(["9", "40", "7"])).unwrap();
         let node = &overview.nodes[0];
         assert!(node.leader && !node.drained);
         let traffic = node.traffic;
@@ -344,20 +344,20 @@ mod tests {
             json!([[["server", "a"]]]),
             json!([[[]]]),
         ] {
-            assert!(of(value).is_err());
+            assert!(parse(value).is_err());
         }
         let no_response = Evaluation {
             outcome: Err("1 of 1 load balancers did not respond: n1".into()),
-            asked: 1,
+            queried: 1,
             missing: Vec::new(),
         };
-        let error = Overview::of(no_response).unwrap_err();
+        let error = Overview::from_evaluation(no_response).unwrap_err();
         assert!(error.contains("did not respond"));
     }
 
     #[test]
     fn totals_of_older_agents_are_summed_from_rows() {
-        let traffic = of(lb(["", "", ""])).unwrap().nodes[0].traffic;
+        let traffic = parse(lb_result(["", "", ""])).unwrap().nodes[0].traffic;
         assert_eq!((traffic.sessions, traffic.rate, traffic.errors), (8, 33, 3));
     }
 }

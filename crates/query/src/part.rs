@@ -7,23 +7,23 @@ use jiff::Timestamp;
 use crate::answer::{Missing, Standing, Verdict};
 use crate::info::ProcessInfo;
 use crate::problem::Problem;
-use crate::statistics::{Columns, Figures, RowKind, Selection, Statistics, StatisticsError};
+use crate::statistics::{Columns, TrafficTotals, RowKind, Selection, Statistics, StatisticsError};
 use crate::tally::Tally;
 use crate::v1::{CertificateEnd, NodePart};
-use crate::wire::moment;
+use crate::wire::parse_timestamp;
 
 /// The maximum number of backend names that a node returns as suggestions for an unknown backend.
-const NAMED_BACKENDS: usize = 20;
+const MAX_SUGGESTED_BACKENDS: usize = 20;
 
 /// The data that a query needs from each load balancer.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub struct Wanted {
+pub struct PartRequest {
     /// A backend whose servers to count by state.
     pub backend: Option<String>,
     /// Servers, as `SERVER` or `BACKEND/SERVER`, whose backends to count with and without them.
     pub servers: Vec<String>,
     /// Whether to include the client connection, request and error counters.
-    pub figures: bool,
+    pub counters: bool,
     /// Include the certificates that expire by this time.
     pub certificates_until: Option<Timestamp>,
     /// Whether to include the node's security problems.
@@ -36,7 +36,7 @@ pub struct Wanted {
     pub info: Columns,
 }
 
-impl Wanted {
+impl PartRequest {
     /// Returns the kinds of statistics rows that are needed, so that HAProxy can skip the others.
     pub fn kinds(&self) -> Vec<RowKind> {
         let mut kinds: Vec<RowKind> = self
@@ -47,8 +47,8 @@ impl Wanted {
         if self.backend.is_some() || !self.servers.is_empty() {
             kinds.extend([RowKind::Backend, RowKind::Server]);
         }
-        if self.figures {
-            kinds.extend(Figures::KINDS);
+        if self.counters {
+            kinds.extend(TrafficTotals::KINDS);
         }
         kinds.sort_unstable();
         kinds.dedup();
@@ -61,20 +61,20 @@ impl Wanted {
     }
 
     /// Extracts the requested data from `reading` (the map step).
-    pub fn part(&self, reading: &Reading) -> Part {
+    pub fn extract(&self, reading: &NodeReading) -> Part {
         let stats = &reading.statistics;
-        let mut message = reading.facts.clone();
+        let mut message = reading.node.clone();
         if let Some(backend) = &self.backend {
-            message.tallies.extend(Tally::of(stats, backend, |_| false));
+            message.tallies.extend(Tally::from_statistics(stats, backend, |_| false));
             if message.tallies.is_empty() {
-                message.backends = some_backends(stats);
+                message.backends = backend_suggestions(stats);
             }
         }
         if !self.servers.is_empty() {
-            message.tallies.extend(self.impacts(stats));
+            message.tallies.extend(self.impact_tallies(stats));
         }
-        if self.figures {
-            let counters = reading.figures.unwrap_or_else(|| Figures::of(stats));
+        if self.counters {
+            let counters = reading.counters.unwrap_or_else(|| TrafficTotals::from_statistics(stats));
             let serving = counters.connections.saturating_sub(message.old_connections);
             message.connections = Some(serving);
             message.request_rate = Some(counters.request_rate);
@@ -83,7 +83,7 @@ impl Wanted {
         if let Some(until) = self.certificates_until {
             let certificates = reading.certificates.iter();
             message.certificates = certificates
-                .filter(|certificate| moment(certificate.not_after).is_none_or(|not_after| not_after <= until))
+                .filter(|certificate| parse_timestamp(certificate.not_after).is_none_or(|not_after| not_after <= until))
                 .cloned()
                 .collect();
             message.certificate_count =
@@ -99,7 +99,7 @@ impl Wanted {
     }
 
     /// Counts the servers of each backend that contains one of `self.servers`, with and without those servers.
-    pub(crate) fn impacts(&self, stats: &Statistics) -> Vec<Tally> {
+    pub(crate) fn impact_tallies(&self, stats: &Statistics) -> Vec<Tally> {
         let is_selected = |backend: &str, server: &str| {
             self.servers.iter().any(|selector| {
                 let unqualified = selector.strip_prefix(backend);
@@ -108,32 +108,32 @@ impl Wanted {
             })
         };
         let mut backends: Vec<&str> = stats
-            .of(RowKind::Server)
+            .rows_of_kind(RowKind::Server)
             .filter(|row| is_selected(row.proxy(), row.service()))
             .map(crate::statistics::Row::proxy)
             .collect();
         backends.dedup();
         let tallies = backends.into_iter();
         tallies
-            .filter_map(|backend| Tally::of(stats, backend, |server| is_selected(backend, server)))
+            .filter_map(|backend| Tally::from_statistics(stats, backend, |server| is_selected(backend, server)))
             .collect()
     }
 }
 
 /// Returns some backend names, as suggestions for an unknown backend.
-pub(crate) fn some_backends(stats: &Statistics) -> Vec<String> {
-    let names = stats.of(RowKind::Backend).map(|row| row.proxy().to_owned());
-    names.take(NAMED_BACKENDS).collect()
+pub(crate) fn backend_suggestions(stats: &Statistics) -> Vec<String> {
+    let names = stats.rows_of_kind(RowKind::Backend).map(|row| row.proxy().to_owned());
+    names.take(MAX_SUGGESTED_BACKENDS).collect()
 }
 
 /// All data that was read from one load balancer.
 #[derive(Debug, Clone)]
-pub struct Reading {
+pub struct NodeReading {
     /// The node's ID and state. A standalone HAProxy has only an ID.
-    pub facts: NodePart,
+    pub node: NodePart,
     pub statistics: Statistics,
     /// The client counters across all HAProxy processes, or `None` if only the statistics are available.
-    pub figures: Option<Figures>,
+    pub counters: Option<TrafficTotals>,
     pub info: ProcessInfo,
     pub certificates: Vec<CertificateEnd>,
     /// The node's security problems, or `None` if it was not audited.
@@ -171,7 +171,7 @@ impl Part {
     }
 
     /// Encodes the table as CSV for the wire, or returns an empty string if there is none.
-    pub fn table_text(&self) -> String {
+    pub fn table_csv(&self) -> String {
         self.table
             .as_ref()
             .map(Statistics::to_csv)
@@ -182,7 +182,7 @@ impl Part {
     ///
     /// # Errors
     /// Fails if `text` is not statistics in CSV format.
-    pub fn read_table(text: &str) -> Result<Option<Statistics>, StatisticsError> {
+    pub fn parse_table(text: &str) -> Result<Option<Statistics>, StatisticsError> {
         if text.is_empty() {
             return Ok(None);
         }
@@ -192,7 +192,7 @@ impl Part {
 
 /// The responses of all load balancers to a [`PartRequest`].
 #[derive(Debug, Clone, Default, PartialEq)]
-pub struct Asked {
+pub struct GatheredParts {
     pub parts: Vec<Part>,
     /// The load balancers that did not respond with usable data.
     pub missing: Vec<Missing>,
@@ -205,7 +205,7 @@ pub struct Asked {
     pub at: Timestamp,
 }
 
-impl Asked {
+impl GatheredParts {
     /// Returns the server counts of the requested backends, from all load balancers.
     pub(crate) fn tallies(&self) -> impl Iterator<Item = &Tally> {
         let parts = self.parts.iter();
@@ -217,7 +217,7 @@ impl Asked {
         !self.parts.is_empty() && self.tallies().next().is_none()
     }
 
-    pub(crate) fn rows(&self) -> usize {
+    pub(crate) fn row_count(&self) -> usize {
         let tables = self.parts.iter().filter_map(|part| part.table.as_ref());
         tables.map(Statistics::len).sum()
     }
@@ -245,7 +245,7 @@ impl Asked {
     }
 
     /// Returns an error message if no node responded, or more than `allow_missing` nodes are missing.
-    pub fn is_too_few(&self, allow_missing: u32) -> Option<String> {
+    pub fn missing_nodes_error(&self, allow_missing: u32) -> Option<String> {
         if self.parts.is_empty() {
             return Some(match self.missing.first() {
                 Some(first) => format!(

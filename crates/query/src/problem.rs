@@ -11,7 +11,7 @@ use crate::v1::problem::Level as Message;
 use crate::wire::timestamp;
 
 /// The maximum number of node IDs listed for one problem.
-const MOST_NAMED: usize = 4;
+const MAX_LISTED_NODES: usize = 4;
 
 /// The severity of a problem.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize)]
@@ -73,7 +73,7 @@ pub struct Problem {
 
 impl Problem {
     /// The ID of the only problem that is specific to the caller: their own certificate expires soon.
-    pub const OF_CALLER: &str = "your-certificate-ends";
+    pub const CALLER_CERTIFICATE_ID: &str = "your-certificate-ends";
 
     /// Merges problems that differ only in their nodes and start time. Sorts the result by severity, then by the number
     /// of affected nodes.
@@ -108,8 +108,8 @@ impl Problem {
     }
 
     /// Formats the affected nodes, such as "lb1, lb2, lb3, lb4 and 6 more".
-    pub fn named_nodes(&self) -> String {
-        hafleet_kit::abridged(&self.nodes, MOST_NAMED)
+    pub fn node_list(&self) -> String {
+        hafleet_kit::abridged(&self.nodes, MAX_LISTED_NODES)
     }
 }
 
@@ -190,7 +190,7 @@ mod tests {
         let merged = Problem::merge(common.into_iter().chain(others));
         let ids: Vec<_> = merged.iter().map(|problem| problem.id.as_str()).collect();
         assert_eq!(ids, ["bad", "common", "rare", "intended"]);
-        assert_eq!(merged[1].named_nodes(), "lb1, lb2, lb3, lb4 and 2 more");
+        assert_eq!(merged[1].node_list(), "lb1, lb2, lb3, lb4 and 2 more");
     }
 
     #[test]

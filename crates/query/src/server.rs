@@ -49,8 +49,8 @@ impl ServerState {
     ];
 
     /// Returns the state of the server in `row`, which must include [`Self::COLUMNS`].
-    pub fn of(row: Row<'_>) -> Self {
-        match Self::read(row.status(), row.field("weight")) {
+    pub fn from_row(row: Row<'_>) -> Self {
+        match Self::from_status(row.status(), row.field("weight")) {
             Self::Up | Self::GoingDown | Self::Down | Self::GoingUp if row.is_untested() => {
                 Self::Untested
             }
@@ -60,7 +60,7 @@ impl ServerState {
 
     /// Interprets the `status` and `weight` columns. A server with weight 0 receives no traffic regardless of its
     /// checks (Management Guide, section 9.3, `set server weight`). An absent weight does not count as 0.
-    pub fn read(status: &str, weight: Option<&str>) -> Self {
+    pub fn from_status(status: &str, weight: Option<&str>) -> Self {
         let has_zero_weight = weight == Some("0");
         let (word, rest) = status.split_once(' ').unwrap_or((status, ""));
         let state = match (word, rest) {
@@ -140,7 +140,7 @@ mod tests {
                 "# pxname,svname,status,weight,check_status,type,\napp,s1,{status},1,{check},2,\n"
             );
             let stats = Statistics::parse(&stats).unwrap();
-            stats.rows().map(ServerState::of).next().unwrap()
+            stats.rows().map(ServerState::from_row).next().unwrap()
         };
         assert_eq!(state("UP", "L7OK"), Up);
         assert_eq!(state("UP", "* L7OK"), Up);
@@ -182,7 +182,7 @@ mod tests {
             ("no", Some("1"), Unknown),
         ] {
             assert_eq!(
-                ServerState::read(status, weight),
+                ServerState::from_status(status, weight),
                 expected,
                 "{status} at {weight:?}"
             );

@@ -8,7 +8,7 @@ pub use crate::v1::BackendTally as Tally;
 use crate::v1::ServerStatus;
 
 /// The maximum number of servers that a tally lists as not up.
-const NAMED: usize = 5;
+const MAX_LISTED_SERVERS: usize = 5;
 
 /// Returns the number of `servers` in `state`.
 pub fn count(servers: &HashMap<String, u32>, state: ServerState) -> u32 {
@@ -23,18 +23,18 @@ pub fn total(servers: &HashMap<String, u32>) -> u32 {
 impl Tally {
     /// Counts the servers of `backend`, or returns `None` if the backend does not exist. The `remaining_*` counts omit
     /// the servers for which `is_excluded` returns true.
-    pub fn of(stats: &Statistics, backend: &str, is_excluded: impl Fn(&str) -> bool) -> Option<Self> {
+    pub fn from_statistics(stats: &Statistics, backend: &str, is_excluded: impl Fn(&str) -> bool) -> Option<Self> {
         stats.backend(backend)?;
         let mut tally = Self {
             backend: backend.to_owned(),
             ..Self::default()
         };
         for row in stats
-            .of(RowKind::Server)
+            .rows_of_kind(RowKind::Server)
             .filter(|row| row.proxy() == backend)
         {
             let status = row.field("status").unwrap_or_default();
-            let state = ServerState::of(row);
+            let state = ServerState::from_row(row);
             let is_backup = row.number("bck").is_some_and(|count| count > 0);
             let remains = !is_excluded(row.service());
             let (servers, remaining) = if is_backup {
@@ -46,7 +46,7 @@ impl Tally {
             if remains {
                 *remaining.entry(state.key().to_owned()).or_default() += 1;
             }
-            if state != ServerState::Up && tally.not_up.len() < NAMED {
+            if state != ServerState::Up && tally.not_up.len() < MAX_LISTED_SERVERS {
                 let status = match state {
                     ServerState::Draining if !status.starts_with("DRAIN") => {
                         format!("{status}, weight 0")
@@ -73,7 +73,7 @@ impl Tally {
 
     /// Lists the servers that are not up, as a message suffix that starts with "; ". Returns an empty string if all are
     /// up.
-    pub fn exceptions(&self) -> String {
+    pub fn not_up_suffix(&self) -> String {
         let not_up =
             self.total() + total(&self.backup) - self.up() - count(&self.backup, ServerState::Up);
         let listed: Vec<_> = self
@@ -96,14 +96,14 @@ impl Tally {
 mod tests {
     use super::*;
 
-    const PAGE: &str = "# pxname,svname,status,weight,act,bck,type,\n\
+    const STATS_CSV: &str = "# pxname,svname,status,weight,act,bck,type,\n\
         app,s1,UP,1,1,0,2,\napp,s2,UP,0,1,0,2,\napp,s3,UP 1/3,1,1,0,2,\napp,b1,UP,1,0,1,2,\napp,b2,MAINT,1,0,1,2,\n\
         app,BACKEND,UP,1,1,1,1,\nother,s1,DOWN,1,1,0,2,\nother,BACKEND,DOWN,0,0,0,1,\n";
 
     #[test]
     fn servers_are_counted_by_state_and_backup_flag() {
-        let stats = Statistics::parse(PAGE).unwrap();
-        let tally = Tally::of(&stats, "app", |server| server == "s1").unwrap();
+        let stats = Statistics::parse(STATS_CSV).unwrap();
+        let tally = Tally::from_statistics(&stats, "app", |server| server == "s1").unwrap();
         assert_eq!((tally.up(), tally.total()), (1, 3));
         assert_eq!(count(&tally.active, ServerState::Draining), 1);
         assert_eq!(count(&tally.active, ServerState::GoingDown), 1);
@@ -111,12 +111,12 @@ mod tests {
         assert_eq!(count(&tally.backup, ServerState::Maintenance), 1);
         assert_eq!(count(&tally.remaining_active, ServerState::Up), 0);
         assert_eq!(total(&tally.remaining_active), 2);
-        assert_eq!(tally.exceptions(), "; s2 UP, weight 0, s3 UP 1/3, b2 MAINT");
+        assert_eq!(tally.not_up_suffix(), "; s2 UP, weight 0, s3 UP 1/3, b2 MAINT");
     }
 
     #[test]
     fn unknown_backend_has_no_tally() {
-        let stats = Statistics::parse(PAGE).unwrap();
-        assert_eq!(Tally::of(&stats, "missing", |_| false), None);
+        let stats = Statistics::parse(STATS_CSV).unwrap();
+        assert_eq!(Tally::from_statistics(&stats, "missing", |_| false), None);
     }
 }

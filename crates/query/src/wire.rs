@@ -2,19 +2,19 @@
 
 use jiff::Timestamp;
 
-use crate::part::{Part, Wanted};
+use crate::part::{Part, PartRequest};
 use crate::statistics::{Columns, RowKind, Selection};
 use crate::{Evaluation, ProcessInfo, v1};
 
 /// A response from another agent with a malformed field.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error("the other agent's response has an invalid {field} field")]
-pub struct BadAnswer {
+pub struct InvalidResponseError {
     field: &'static str,
 }
 
-fn bad<E>(field: &'static str) -> impl FnOnce(E) -> BadAnswer {
-    move |_| BadAnswer { field }
+fn invalid_field<E>(field: &'static str) -> impl FnOnce(E) -> InvalidResponseError {
+    move |_| InvalidResponseError { field }
 }
 
 /// Converts milliseconds since the Unix epoch to a protobuf timestamp.
@@ -27,12 +27,12 @@ pub fn timestamp(ms: i64) -> pbjson_types::Timestamp {
 }
 
 /// Converts a protobuf timestamp, or returns `None` if it is absent or out of range.
-pub(crate) fn moment(message: Option<pbjson_types::Timestamp>) -> Option<Timestamp> {
+pub(crate) fn parse_timestamp(message: Option<pbjson_types::Timestamp>) -> Option<Timestamp> {
     let pbjson_types::Timestamp { seconds, nanos } = message?;
     Timestamp::new(seconds, nanos).ok()
 }
 
-fn names(columns: Columns) -> v1::NameSelection {
+fn name_selection(columns: Columns) -> v1::NameSelection {
     match columns {
         Columns::All => v1::NameSelection {
             names: Vec::new(),
@@ -45,24 +45,24 @@ fn names(columns: Columns) -> v1::NameSelection {
     }
 }
 
-impl From<Wanted> for v1::GetPartRequest {
-    fn from(request: Wanted) -> Self {
+impl From<PartRequest> for v1::GetPartRequest {
+    fn from(request: PartRequest) -> Self {
         let table = |table: Selection| v1::StatisticsSelection {
             frontends: table.kinds.contains(&RowKind::Frontend),
             backends: table.kinds.contains(&RowKind::Backend),
             servers: table.kinds.contains(&RowKind::Server),
             listeners: table.kinds.contains(&RowKind::Listener),
-            columns: Some(names(table.columns)),
+            columns: Some(name_selection(table.columns)),
             proxies: table.proxies.into_iter().flatten().collect(),
         };
         let until = request.certificates_until;
         Self {
             backend: request.backend.unwrap_or_default(),
             servers: request.servers,
-            connections: request.figures,
+            connections: request.counters,
             certificates_until: until.map(|until| timestamp(until.as_millisecond())),
             table: request.table.map(table),
-            info: Some(names(request.info)),
+            info: Some(name_selection(request.info)),
             problems: request.problems,
             baseline: request.baseline,
         }
@@ -73,7 +73,7 @@ impl From<Part> for v1::NodePart {
     fn from(part: Part) -> Self {
         Self {
             age: Some(part.age.into()),
-            table: part.table_text(),
+            table: part.table_csv(),
             info: part.info.lines(&Columns::All),
             problems: part.problems.map(|problems| v1::ProblemList {
                 problems: problems.into_iter().map(Into::into).collect(),
@@ -84,18 +84,18 @@ impl From<Part> for v1::NodePart {
 }
 
 impl TryFrom<v1::NodePart> for Part {
-    type Error = BadAnswer;
+    type Error = InvalidResponseError;
 
-    fn try_from(mut message: v1::NodePart) -> Result<Self, BadAnswer> {
+    fn try_from(mut message: v1::NodePart) -> Result<Self, InvalidResponseError> {
         let age = message.age.take().unwrap_or_default();
-        let table = Self::read_table(&std::mem::take(&mut message.table));
+        let table = Self::parse_table(&std::mem::take(&mut message.table));
         let problems = message
             .problems
             .take()
             .map(|list| list.problems.into_iter());
         Ok(Self {
-            age: age.try_into().map_err(bad("age"))?,
-            table: table.map_err(bad("table"))?,
+            age: age.try_into().map_err(invalid_field("age"))?,
+            table: table.map_err(invalid_field("table"))?,
             info: ProcessInfo::parse(&std::mem::take(&mut message.info)),
             problems: problems.map(|problems| problems.map(Into::into).collect()),
             message,
@@ -112,25 +112,25 @@ impl From<Evaluation> for v1::EvaluateAnswer {
         Self {
             value_json,
             unknown,
-            asked: evaluation.asked,
+            asked: evaluation.queried,
             missing: evaluation.missing,
         }
     }
 }
 
 impl TryFrom<v1::EvaluateAnswer> for Evaluation {
-    type Error = BadAnswer;
+    type Error = InvalidResponseError;
 
-    fn try_from(message: v1::EvaluateAnswer) -> Result<Self, BadAnswer> {
+    fn try_from(message: v1::EvaluateAnswer) -> Result<Self, InvalidResponseError> {
         let outcome = if message.value_json.is_empty() {
             Err(message.unknown)
         } else {
             let value = serde_json::from_str(&message.value_json);
-            Ok(value.map_err(bad("value_json"))?)
+            Ok(value.map_err(invalid_field("value_json"))?)
         };
         Ok(Self {
             outcome,
-            asked: message.asked,
+            queried: message.asked,
             missing: message.missing,
         })
     }
@@ -147,7 +147,7 @@ mod tests {
     fn part_round_trips_through_protobuf() {
         let stats = "# pxname,svname,status,weight,bck,type,\napp,s1,UP 1/3,1,0,2,\napp,BACKEND,UP,1,0,1,\n";
         let stats = Statistics::parse(stats).unwrap();
-        let tally = Tally::of(&stats, "app", |server| server == "s1").unwrap();
+        let tally = Tally::from_statistics(&stats, "app", |server| server == "s1").unwrap();
         let part = Part {
             message: v1::NodePart {
                 node_id: "lb1".into(),

@@ -15,9 +15,9 @@ use crate::scope::Scope;
 /// The successful requests that each changed proxy needs for a pass.
 const REQUIRED_SUCCESSES: u64 = 100;
 /// A reference with fewer requests than this is too small to describe a proxy.
-const MIN_REFERENCE: u64 = 10;
+const MIN_REFERENCE_REQUESTS: u64 = 10;
 /// A score of at least this value prevents a pass.
-const SUSPICIOUS: f64 = 3.0;
+const SUSPICIOUS_SCORE: f64 = 3.0;
 /// A suspicious score delays the verdict until it has not risen for this long, even beyond `timeout` if that is
 /// shorter.
 const SUSPICION_SECONDS: f64 = 20.0;
@@ -46,21 +46,21 @@ const BACKEND_METRICS: [Metric; 7] = [
 
 /// The parameters of an analysis.
 #[derive(Debug, Clone, PartialEq)]
-pub struct Rules {
+pub struct AnalysisRules {
     /// The minimum time before any verdict other than failed.
-    pub settle: Duration,
+    pub min_duration: Duration,
     /// The maximum time to wait for enough requests.
-    pub patience: Duration,
+    pub timeout: Duration,
     /// The tolerated multiples of the baseline's error and rejection rates.
     pub stop_at: StopAt,
     /// Names of proxies that are not analysed. A frontend's name also excuses lost traffic at its backends.
     pub accepted: BTreeSet<String>,
 }
 
-impl Rules {
+impl AnalysisRules {
     pub(crate) fn deadline(&self) -> f64 {
-        let minimum = self.settle.as_secs_f64() + SUSPICION_SECONDS;
-        self.patience.as_secs_f64().max(minimum)
+        let minimum = self.min_duration.as_secs_f64() + SUSPICION_SECONDS;
+        self.timeout.as_secs_f64().max(minimum)
     }
 }
 
@@ -74,7 +74,7 @@ pub enum Assessment {
 
 /// The sequential test of one metric of one proxy, since its score last left zero.
 #[derive(Debug, Clone, Copy, Default)]
-struct Test {
+struct MetricTest {
     score: Score,
     counts: Counts,
     /// When the score left zero and when it last rose, in seconds since the analysis began.
@@ -98,15 +98,15 @@ pub(crate) struct Suspect {
 #[derive(Debug)]
 pub(crate) struct Analysis {
     pub(crate) scope: Arc<Scope>,
-    rules: Rules,
+    rules: AnalysisRules,
     pub(crate) baseline: Baseline,
     /// The traffic since the change.
     pub(crate) totals: Interval,
-    tests: BTreeMap<(Metric, ProxyId), Test>,
+    tests: BTreeMap<(Metric, ProxyId), MetricTest>,
 }
 
 impl Analysis {
-    pub(crate) fn new(scope: Arc<Scope>, rules: Rules, baseline: Baseline) -> Self {
+    pub(crate) fn new(scope: Arc<Scope>, rules: AnalysisRules, baseline: Baseline) -> Self {
         Self {
             scope,
             rules,
@@ -159,9 +159,9 @@ impl Analysis {
 
     fn score(&mut self, key: (Metric, ProxyId), evidence: f64, counts: Counts, span: (f64, f64)) {
         let (start, seconds) = span;
-        let mut test = self.tests.remove(&key).unwrap_or(Test {
+        let mut test = self.tests.remove(&key).unwrap_or(MetricTest {
             onset: start,
-            ..Test::default()
+            ..MetricTest::default()
         });
         test.score.add(evidence, seconds);
         test.counts += counts;
@@ -204,12 +204,12 @@ impl Analysis {
         }
         let (mut odds, mut is_known) = (0.0_f64, false);
         for reference in references.iter().map(|counts| metric.ratio(counts)) {
-            if reference.all >= MIN_REFERENCE && reference.fraction() >= 0.9 {
+            if reference.all >= MIN_REFERENCE_REQUESTS && reference.fraction() >= 0.9 {
                 // The metric cannot get worse, for example at a backend that only returns 404.
                 return f64::NEG_INFINITY;
             }
             odds = odds.max(reference.odds());
-            is_known |= reference.all >= MIN_REFERENCE;
+            is_known |= reference.all >= MIN_REFERENCE_REQUESTS;
         }
         if !is_known {
             odds = odds.max(metric.prior());
@@ -284,7 +284,7 @@ impl Analysis {
     ) -> f64 {
         let usable = references
             .iter()
-            .filter(|reference| reference.requests >= MIN_REFERENCE);
+            .filter(|reference| reference.requests >= MIN_REFERENCE_REQUESTS);
         let usual = usable.map(response_seconds).reduce(f64::max);
         let Some(usual) = usual.filter(|_| seconds > 0.0) else {
             return 0.0;
@@ -312,7 +312,7 @@ impl Analysis {
         let suspicious = self
             .tests
             .iter()
-            .filter(|(_, test)| test.score.0 >= SUSPICIOUS);
+            .filter(|(_, test)| test.score.0 >= SUSPICIOUS_SCORE);
         let suspects = suspicious.map(|((metric, proxy), test)| {
             let proxies = match self.scope.changed.contains(proxy) {
                 true => self.scope.changed.len(),
@@ -336,12 +336,12 @@ impl Analysis {
     pub(crate) fn is_suspicious(&self) -> bool {
         self.tests
             .values()
-            .any(|test| test.score.0 >= SUSPICIOUS / 2.0)
+            .any(|test| test.score.0 >= SUSPICIOUS_SCORE / 2.0)
     }
 
     /// Describes `test`, and any backend that lost its traffic at the same time, because that backend's route is the
     /// likely cause.
-    fn explain(&self, proxy: &ProxyId, metric: Metric, test: &Test) -> String {
+    fn explain(&self, proxy: &ProxyId, metric: Metric, test: &MetricTest) -> String {
         let starved = self.tests.iter().filter(|((metric, other), test)| {
             let is_candidate = *metric == Metric::Traffic && !other.is_frontend && other != proxy;
             is_candidate && test.counts.served() == 0 && test.score.0 >= 1.0
@@ -359,7 +359,7 @@ impl Analysis {
         }
     }
 
-    fn describe(&self, proxy: &ProxyId, metric: Metric, test: &Test) -> String {
+    fn describe(&self, proxy: &ProxyId, metric: Metric, test: &MetricTest) -> String {
         let Ratio { failed, all } = metric.ratio(&test.counts);
         let mut before = Counts::default();
         (self.references(proxy, &[]).into_iter()).for_each(|counts| before += counts);
@@ -402,7 +402,7 @@ impl Analysis {
     fn unexplained_failures(&self) -> Option<&ProxyId> {
         let mut proxies = self.totals.proxies.iter();
         let unexplained = proxies.find(|(proxy, counts)| {
-            let is_known = |counts: &Counts| counts.completed >= MIN_REFERENCE;
+            let is_known = |counts: &Counts| counts.completed >= MIN_REFERENCE_REQUESTS;
             self.scope.covers(proxy)
                 && Metric::Errors.ratio(counts).fraction() > 0.01
                 && !self.references(proxy, &[]).iter().any(is_known)
@@ -416,9 +416,9 @@ fn response_seconds(counts: &Counts) -> f64 {
 }
 
 /// Decides between passed and inconclusive for the analyses of all nodes that have a change, after `seconds` without an alarm.
-pub(crate) fn assess(analyses: &[&Analysis], rules: &Rules, seconds: f64) -> Assessment {
+pub(crate) fn assess(analyses: &[&Analysis], rules: &AnalysisRules, seconds: f64) -> Assessment {
     let first = analyses.first();
-    let Some(first) = first.filter(|_| seconds >= rules.settle.as_secs_f64()) else {
+    let Some(first) = first.filter(|_| seconds >= rules.min_duration.as_secs_f64()) else {
         return Assessment::Pending(String::new());
     };
     let inconclusive = |reason: String, can_wait: bool| match can_wait {
@@ -428,15 +428,15 @@ pub(crate) fn assess(analyses: &[&Analysis], rules: &Rules, seconds: f64) -> Ass
     let mut totals = Interval::default();
     for analysis in analyses {
         totals.add(&analysis.totals);
-        let is_rising = |test: &Test| {
-            test.score.0 >= SUSPICIOUS && analysis.totals.seconds - test.rose_at < SUSPICION_SECONDS
+        let is_rising = |test: &MetricTest| {
+            test.score.0 >= SUSPICIOUS_SCORE && analysis.totals.seconds - test.rose_at < SUSPICION_SECONDS
         };
         if let Some(suspect) = analysis.suspects(analyses.len()).into_iter().next() {
             let can_wait = seconds < rules.deadline() && analysis.tests.values().any(is_rising);
             return inconclusive(suspect.description, can_wait);
         }
     }
-    let timeout = rules.patience.as_secs_f64();
+    let timeout = rules.timeout.as_secs_f64();
     let will_suffice = |successes: u64| {
         seconds < timeout && successes as f64 / seconds * timeout >= REQUIRED_SUCCESSES as f64
     };

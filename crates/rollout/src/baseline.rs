@@ -64,7 +64,7 @@ impl History {
         }
         for (age, bucket) in self.buckets.iter().rev().enumerate() {
             if bucket.seconds >= BUCKET_SECONDS {
-                baseline.lower_bounds(bucket, age < RATE_BUCKETS);
+                baseline.update_minimums(bucket, age < RATE_BUCKETS);
             }
         }
         baseline.set_recent(&self.recent.sum());
@@ -133,10 +133,10 @@ impl Baseline {
             baseline.recent = period.get(proxy);
             baseline.rate = baseline.recent.served() as f64 / period.seconds.max(1.0);
         }
-        self.lower_bounds(period, true);
+        self.update_minimums(period, true);
     }
 
-    fn lower_bounds(&mut self, period: &Interval, includes_rates: bool) {
+    fn update_minimums(&mut self, period: &Interval, includes_rates: bool) {
         let requests = period.total(true).requests;
         for (proxy, baseline) in &mut self.proxies {
             let served = period.get(proxy).served() as f64;

@@ -9,10 +9,10 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use hafleet_model::NodeId;
-use hafleet_model::report::BackendTrouble;
+use hafleet_model::report::DegradedBackend;
 use hafleet_model::rollout::Verdict;
 
-use crate::analysis::{Analysis, Assessment, Rules, Suspect, assess};
+use crate::analysis::{Analysis, Assessment, AnalysisRules, Suspect, assess};
 use crate::baseline::{Baseline, Window};
 use crate::counters::{Counts, Interval, ProxyId, Ratio, Sampler};
 use crate::metric::Metric;
@@ -36,7 +36,7 @@ const PEER_SECONDS: f64 = 5.0;
 
 /// The action that the leader must take for a wave.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum Action {
+pub enum CanaryAction {
     /// Roll back permanently, for this reason.
     Fail(String),
     /// Return the nodes to the old spec until [`Self::Retry`], for this reason.
@@ -47,7 +47,7 @@ pub enum Action {
 
 /// The state of a wave, for display and for the decision to advance.
 #[derive(Debug, Clone, PartialEq)]
-pub struct Progress {
+pub struct CanaryProgress {
     /// How long the first node has run the new spec.
     pub elapsed: Duration,
     /// The time until the earliest verdict, once all nodes run the new spec.
@@ -63,7 +63,7 @@ pub struct Progress {
 }
 
 #[derive(Debug, Default)]
-struct Node {
+struct CanaryNode {
     process: ProcessCheck,
     sampler: Sampler,
     baseline: Baseline,
@@ -73,7 +73,7 @@ struct Node {
     started_at: Option<Duration>,
     /// Traffic on the old spec during a suspension.
     recovery: Interval,
-    servers_down: Option<(Duration, BackendTrouble)>,
+    servers_down: Option<(Duration, DegradedBackend)>,
 }
 
 #[derive(Debug, Default)]
@@ -83,7 +83,7 @@ struct Peers {
     totals: Interval,
     /// Backends with most servers down on any peer.
     degraded: BTreeSet<String>,
-    is_mostly_silent: bool,
+    is_mostly_unreachable: bool,
 }
 
 #[derive(Debug)]
@@ -105,8 +105,8 @@ struct Alarm {
 #[derive(Debug)]
 pub struct Canary {
     scope: Arc<Scope>,
-    rules: Rules,
-    nodes: BTreeMap<NodeId, Node>,
+    rules: AnalysisRules,
+    nodes: BTreeMap<NodeId, CanaryNode>,
     peers: Peers,
     alarms: Vec<Alarm>,
     suspension: Option<Suspension>,
@@ -118,10 +118,10 @@ pub struct Canary {
 
 impl Canary {
     /// Starts the analysis of the nodes in `baselines`. All other nodes that are observed are peers on the old spec.
-    pub fn new(scope: Arc<Scope>, rules: Rules, baselines: BTreeMap<NodeId, Baseline>) -> Self {
-        let node = |baseline| Node {
+    pub fn new(scope: Arc<Scope>, rules: AnalysisRules, baselines: BTreeMap<NodeId, Baseline>) -> Self {
+        let node = |baseline| CanaryNode {
             baseline,
-            ..Node::default()
+            ..CanaryNode::default()
         };
         let nodes = baselines.into_iter().map(|(id, baseline)| (id, node(baseline)));
         Self {
@@ -141,21 +141,21 @@ impl Canary {
         &mut self,
         now: Duration,
         observations: BTreeMap<NodeId, Observation>,
-    ) -> Option<Action> {
+    ) -> Option<CanaryAction> {
         let (canaries, peers): (Vec<_>, Vec<_>) =
             (observations.into_iter()).partition(|(id, _)| self.nodes.contains_key(id));
         self.peers.observe(now, peers);
         // If most peers are unreachable too, the leader's network is at fault. In a large wave, a single machine may
         // fail by chance.
         let unreachable = canaries.iter().filter(|entry| entry.1 == Observation::Unreachable);
-        let blames_canaries = !self.peers.is_mostly_silent && unreachable.count() * 10 >= canaries.len();
+        let blames_canaries = !self.peers.is_mostly_unreachable && unreachable.count() * 10 >= canaries.len();
         let latest = self.peers.latest.sum();
         for (id, observation) in canaries {
             let node = self.nodes.get_mut(&id)?;
             let failure = node.process.observe(now, &id, &observation);
             let is_failure = blames_canaries || observation != Observation::Unreachable;
             if let Some(reason) = failure.filter(|_| is_failure && self.suspension.is_none()) {
-                return Some(Action::Fail(reason));
+                return Some(CanaryAction::Fail(reason));
             }
             self.observe_node(now, &id, observation, &latest);
         }
@@ -212,7 +212,7 @@ impl Canary {
         node.servers_down = down.map(|backend| (since, backend));
     }
 
-    fn check(&mut self, now: Duration) -> Option<Action> {
+    fn check(&mut self, now: Duration) -> Option<CanaryAction> {
         let count = self.nodes.len();
         let alarm = self.nodes.iter().find_map(|(id, node)| {
             let analysis = node.analysis.as_ref().filter(|_| !self.is_finished);
@@ -236,7 +236,7 @@ impl Canary {
             seconds <= earlier.window_seconds && !earlier.proxies.is_disjoint(&proxies)
         });
         if is_confirmed || self.alarms.len() + 1 >= MAX_ALARMS {
-            return Some(Action::Fail(reason));
+            return Some(CanaryAction::Fail(reason));
         }
         let window_seconds = (3.0 * seconds).min(self.rules.deadline());
         self.alarms.push(Alarm {
@@ -250,7 +250,7 @@ impl Canary {
             since: now,
             seconds: seconds.clamp(SUSPENSION_SECONDS.0, SUSPENSION_SECONDS.1),
         });
-        Some(Action::Suspend(reason))
+        Some(CanaryAction::Suspend(reason))
     }
 
     fn assess(&mut self, now: Duration) {
@@ -271,11 +271,11 @@ impl Canary {
             if conclusion.verdict == Verdict::Passed || seconds >= self.rules.deadline());
     }
 
-    fn recover(&mut self, now: Duration) -> Option<Action> {
+    fn recover(&mut self, now: Duration) -> Option<CanaryAction> {
         let suspension = self.suspension.as_ref()?;
         if self.nodes.get(&suspension.node)?.recovery.seconds < suspension.seconds {
             let is_late = now >= suspension.since + SUSPENSION_TIMEOUT;
-            return is_late.then(|| Action::Fail(suspension.reason.clone()));
+            return is_late.then(|| CanaryAction::Fail(suspension.reason.clone()));
         }
         for node in self.nodes.values_mut() {
             let recovery = std::mem::take(&mut node.recovery);
@@ -285,10 +285,10 @@ impl Canary {
             (node.analysis, node.started_at, node.servers_down) = (None, None, None);
         }
         let window = self.alarms.last().map_or(0.0, |alarm| alarm.window_seconds);
-        self.rules.settle = self.rules.settle.max(Duration::from_secs_f64(window));
+        self.rules.min_duration = self.rules.min_duration.max(Duration::from_secs_f64(window));
         self.peers.totals = Interval::default();
         (self.suspension, self.is_finished) = (None, false);
-        Some(Action::Retry)
+        Some(CanaryAction::Retry)
     }
 
     fn elapsed_on_all(&self, now: Duration) -> Option<Duration> {
@@ -298,7 +298,7 @@ impl Canary {
     }
 
     /// Returns the state of the wave at `now`.
-    pub fn progress(&self, now: Duration) -> Progress {
+    pub fn progress(&self, now: Duration) -> CanaryProgress {
         let mut totals = Interval::default();
         let analyses = self
             .nodes
@@ -309,9 +309,9 @@ impl Canary {
         let on_all = self
             .elapsed_on_all(now)
             .filter(|_| self.suspension.is_none());
-        Progress {
+        CanaryProgress {
             elapsed: elapsed.unwrap_or_default(),
-            remaining: on_all.map(|elapsed| self.rules.settle.saturating_sub(elapsed)),
+            remaining: on_all.map(|elapsed| self.rules.min_duration.saturating_sub(elapsed)),
             assessment: self.assessment.clone(),
             suspension: self.suspension.as_ref().map(|suspension| suspension.reason.clone()),
             canaries: client_totals(&totals),
@@ -337,11 +337,11 @@ fn client_totals(interval: &Interval) -> Counts {
     totals
 }
 
-fn is_mostly_down(backend: &BackendTrouble) -> bool {
+fn is_mostly_down(backend: &DegradedBackend) -> bool {
     backend.up.saturating_mul(2) < backend.wanted
 }
 
-impl Node {
+impl CanaryNode {
     fn elapsed(&self, now: Duration) -> Duration {
         now.saturating_sub(self.started_at.unwrap_or(now))
     }
@@ -382,7 +382,7 @@ impl Peers {
                 }
             }
         }
-        self.is_mostly_silent = responded * 2 < polled;
+        self.is_mostly_unreachable = responded * 2 < polled;
         sum.seconds = seconds;
         self.totals.add(&sum);
         if seconds > 0.0 {

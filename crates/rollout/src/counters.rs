@@ -10,7 +10,7 @@ use std::ops::AddAssign;
 use std::sync::Arc;
 use std::time::Duration;
 
-use hafleet_statistics::{RESPONSES, Row, RowKind, Statistics};
+use hafleet_statistics::{RESPONSE_COLUMNS, Row, RowKind, Statistics};
 use serde::{Deserialize, Serialize};
 
 /// A frontend or a backend.
@@ -169,7 +169,7 @@ impl ProxyRow {
         let minus = |column, others: &[&str]| sum(&[column]).saturating_sub(sum(others));
         let is_frontend = row.kind() == RowKind::Frontend;
         let is_http = row.number("hrsp_5xx").is_some();
-        let (responses, open) = (sum(&RESPONSES), sum(&["scur"]));
+        let (responses, open) = (sum(&RESPONSE_COLUMNS), sum(&["scur"]));
         let connections = minus("conn_tot", &["dcon", "dses"]);
         let (requests, completed, routable) = match (is_http, is_frontend) {
             (true, true) => (
@@ -244,7 +244,7 @@ impl Sample {
     pub fn columns() -> impl Iterator<Item = &'static str> {
         let names = "conn_tot dcon dses dreq ereq intercepted stot req_tot econ eresp cli_abrt srv_abrt wretr wredis bout scur \
                      slim act bck qtime ctime rtime";
-        names.split(' ').chain(RESPONSES)
+        names.split(' ').chain(RESPONSE_COLUMNS)
     }
 
     /// Parses the statistics of the process with the ID `process`.

@@ -4,7 +4,7 @@ use std::collections::VecDeque;
 use std::time::Duration;
 
 use hafleet_model::Revision;
-use hafleet_model::report::BackendPace;
+use hafleet_model::report::BackendPerformance;
 use serde::{Deserialize, Serialize};
 
 use crate::counters::{Counts, Ratio};
@@ -32,11 +32,11 @@ const MEANS: usize = 4;
 
 /// One interval of one proxy.
 #[derive(Debug, Clone, Copy)]
-pub(crate) struct Step {
+pub(crate) struct ProxyInterval {
     /// The start of the interval, in milliseconds since the Unix epoch.
     pub(crate) start_ms: i64,
     /// The end of the interval, on the monotonic clock.
-    pub(crate) at: Duration,
+    pub(crate) end: Duration,
     pub(crate) seconds: f64,
     pub(crate) counts: Counts,
 }
@@ -73,7 +73,7 @@ pub(crate) struct Detector {
 
 /// How a [`Detector`] treats an interval.
 #[derive(Debug, Clone, Copy)]
-pub(crate) struct Policy {
+pub(crate) struct DetectorPolicy {
     pub(crate) counts_responses: bool,
     pub(crate) is_frontend: bool,
     /// The revision that has recently changed the proxy.
@@ -81,17 +81,17 @@ pub(crate) struct Policy {
 }
 
 impl Detector {
-    pub(crate) fn observe(&mut self, interval: &Step, policy: Policy) {
+    pub(crate) fn observe(&mut self, interval: &ProxyInterval, policy: DetectorPolicy) {
         let counts = &interval.counts;
         let ratio = match policy.counts_responses {
             true => Ratio::new(counts.errors, counts.responses),
             false => Ratio::new(counts.unanswered, counts.completed),
         };
         if ratio.all > 0 {
-            self.window.push_back((interval.start_ms, interval.at, ratio));
+            self.window.push_back((interval.start_ms, interval.end, ratio));
         }
         while let Some(&(_, end, oldest)) = self.window.front() {
-            let age = interval.at.saturating_sub(end);
+            let age = interval.end.saturating_sub(end);
             let is_needed = self.total().all - oldest.all < WINDOW_REQUESTS;
             if age <= WINDOW || (age <= LONG_WINDOW && is_needed) {
                 break;
@@ -107,7 +107,7 @@ impl Detector {
         }
     }
 
-    fn detect(&mut self, ratio: Ratio, seconds: f64, policy: Policy) {
+    fn detect(&mut self, ratio: Ratio, seconds: f64, policy: DetectorPolicy) {
         let prior = Metric::Errors.prior();
         let is_known = self.usual.all >= WINDOW_REQUESTS;
         let odds = match (policy.is_frontend, policy.counts_responses && !is_known) {
@@ -142,7 +142,7 @@ impl Detector {
         self.score.0 = self.score.0.min(THRESHOLD);
     }
 
-    fn update(&mut self, mut incident: Incident, policy: Policy) {
+    fn update(&mut self, mut incident: Incident, policy: DetectorPolicy) {
         let rate = incident.requests.fraction();
         let mut latest = Ratio::default();
         let has_enough = self.window.iter().rev().any(|(.., ratio)| {
@@ -195,19 +195,19 @@ impl Detector {
 /// Tracks how well one node reaches the servers of a backend, for comparison with other nodes.
 #[derive(Debug, Default)]
 pub(crate) struct Reachability {
-    steps: VecDeque<Step>,
+    intervals: VecDeque<ProxyInterval>,
     failing_since_ms: Option<i64>,
     requests_since_mean: u64,
     means_ms: VecDeque<u64>,
 }
 
 impl Reachability {
-    pub(crate) fn observe(&mut self, interval: &Step, mean_ms: u64) {
+    pub(crate) fn observe(&mut self, interval: &ProxyInterval, mean_ms: u64) {
         if interval.counts.attempts().all > 0 {
-            self.steps.push_back(*interval);
+            self.intervals.push_back(*interval);
         }
-        self.steps
-            .retain(|old| interval.at.saturating_sub(old.at) <= WINDOW);
+        self.intervals
+            .retain(|old| interval.end.saturating_sub(old.end) <= WINDOW);
         self.requests_since_mean = self
             .requests_since_mean
             .saturating_add(interval.counts.requests);
@@ -224,26 +224,26 @@ impl Reachability {
 
     fn steady_failures_since(&self) -> Option<i64> {
         let failing = self
-            .steps
+            .intervals
             .iter()
             .filter(|interval| interval.counts.attempts().failed > 0);
         let (first, last) = (failing.clone().next()?, failing.clone().next_back()?);
         let is_steady = failing.count() >= STEADY_FAILURES
-            && last.at.saturating_sub(first.at) >= STEADY_TIME
+            && last.end.saturating_sub(first.end) >= STEADY_TIME
             && self.total().attempts().fraction() >= 0.01;
         is_steady.then_some(first.start_ms)
     }
 
     fn total(&self) -> Counts {
         let mut total = Counts::default();
-        self.steps.iter().for_each(|interval| total += interval.counts);
+        self.intervals.iter().for_each(|interval| total += interval.counts);
         total
     }
 
-    pub(crate) fn report(&self, backend: &str) -> BackendPace {
+    pub(crate) fn report(&self, backend: &str) -> BackendPerformance {
         let (total, means) = (self.total(), self.means_ms.iter().copied());
         let times_ms = means.clone().min().zip(means.max());
-        BackendPace {
+        BackendPerformance {
             backend: backend.to_owned(),
             requests: total.requests,
             unanswered: total.unanswered,

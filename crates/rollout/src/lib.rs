@@ -26,12 +26,12 @@ mod waves;
 #[cfg(test)]
 mod tests;
 
-pub use analysis::{Assessment, Rules};
+pub use analysis::{Assessment, AnalysisRules};
 pub use baseline::Baseline;
-pub use canary::{Action, Canary, Progress};
+pub use canary::{CanaryAction, Canary, CanaryProgress};
 pub use counters::{Counts, ProxyId, Ratio, Sample};
 pub use health::Incident;
 pub use monitor::{Monitor, SavedIncident, combine};
 pub use process::{Observation, ProcessCheck};
 pub use scope::Scope;
-pub use waves::{Eligible, Next, next};
+pub use waves::{EligibleNode, NextWave, next_wave};

@@ -8,7 +8,7 @@
 use crate::counters::{Counts, Ratio};
 
 /// The ratio between the odds of the two hypotheses.
-const WORSE: f64 = 4.0;
+const ODDS_RATIO: f64 = 4.0;
 /// Real failures come in bursts, so one second adds at most this much to a score, and one interval twice as much.
 const MAX_EVIDENCE_PER_SECOND: f64 = 3.0;
 /// Successes that are added to a reference, so that a few failures among a few requests do not excuse everything.
@@ -76,8 +76,8 @@ impl Ratio {
 
     /// Returns the evidence that the failure odds are far above `tolerated`.
     pub(crate) fn evidence(self, tolerated: f64) -> f64 {
-        let per_trial = ((1.0 + WORSE * tolerated) / (1.0 + tolerated)).ln();
-        self.failed as f64 * WORSE.ln() - self.all as f64 * per_trial
+        let per_trial = ((1.0 + ODDS_RATIO * tolerated) / (1.0 + tolerated)).ln();
+        self.failed as f64 * ODDS_RATIO.ln() - self.all as f64 * per_trial
     }
 
     /// Returns whether these failures are significantly more frequent than those of `reference`, in a single comparison.

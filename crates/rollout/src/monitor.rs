@@ -5,22 +5,22 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
-use hafleet_model::report::{Answers, BackendPace, ChangeReport, TrafficAlarm, Unanswered};
+use hafleet_model::report::{TrafficFailures, BackendPerformance, ChangeReport, TrafficAlarm, ProxyFailures};
 use hafleet_model::rollout::{Conclusion, Verdict};
 use hafleet_model::spec::StopAt;
 use hafleet_model::{NodeId, Revision};
 
-use crate::analysis::{Analysis, Assessment, Rules, Suspect, assess};
+use crate::analysis::{Analysis, Assessment, AnalysisRules, Suspect, assess};
 use crate::baseline::{Baseline, History};
 use crate::counters::{Interval, ProxyId, Ratio, Sample, Sampler};
-use crate::health::{Detector, Incident, Policy, Reachability, Step};
+use crate::health::{Detector, Incident, DetectorPolicy, Reachability, ProxyInterval};
 use crate::metric::Metric;
 use crate::scope::Scope;
 
 /// The minimum and maximum duration of a revision's analysis, and the minimum on an idle node.
-const SETTLE: Duration = Duration::from_secs(10);
-const PATIENCE: Duration = Duration::from_secs(30);
-const IDLE_SETTLE: Duration = Duration::from_secs(3);
+const MIN_ANALYSIS_DURATION: Duration = Duration::from_secs(10);
+const ANALYSIS_TIMEOUT: Duration = Duration::from_secs(30);
+const MIN_IDLE_ANALYSIS_DURATION: Duration = Duration::from_secs(3);
 /// There is no retry to confirm an alarm, so only one that begins this soon after the change is blamed on it.
 const ONSET_SECONDS: f64 = 5.0;
 /// An incident that begins within this time after a change of its proxy is attributed to the change.
@@ -42,9 +42,9 @@ struct ProxyHealth {
 }
 
 #[derive(Debug)]
-struct Change {
-    at: Duration,
-    rules: Rules,
+struct ChangeAnalysis {
+    started_at: Duration,
+    rules: AnalysisRules,
     analysis: Analysis,
     report: ChangeReport,
     /// Whether the interval in which the change took effect is over.
@@ -57,7 +57,7 @@ pub struct Monitor {
     sampler: Sampler,
     history: History,
     proxies: BTreeMap<ProxyId, ProxyHealth>,
-    change: Option<Change>,
+    change: Option<ChangeAnalysis>,
     /// Intervals that start before this time are not recorded in the history.
     record_from: Duration,
 }
@@ -106,9 +106,9 @@ impl Monitor {
         let baseline = self.baseline();
         let frontends = baseline.proxies.iter().filter(|(proxy, _)| proxy.is_frontend);
         let load = frontends.map(|(_, proxy)| proxy.rate).sum::<f64>();
-        let rules = Rules {
-            settle: if load > 0.0 { SETTLE } else { IDLE_SETTLE },
-            patience: PATIENCE,
+        let rules = AnalysisRules {
+            min_duration: if load > 0.0 { MIN_ANALYSIS_DURATION } else { MIN_IDLE_ANALYSIS_DURATION },
+            timeout: ANALYSIS_TIMEOUT,
             stop_at,
             accepted: BTreeSet::new(),
         };
@@ -122,8 +122,8 @@ impl Monitor {
         };
         let scope = Arc::new(scope.unwrap_or_default());
         self.record_from = self.record_from.min(now);
-        self.change = Some(Change {
-            at: now,
+        self.change = Some(ChangeAnalysis {
+            started_at: now,
             analysis: Analysis::new(scope, rules.clone(), baseline),
             rules,
             report,
@@ -160,9 +160,9 @@ impl Monitor {
         }
         let start_ms = now_ms.saturating_sub(i64::try_from(length.as_millis()).unwrap_or(0));
         for (proxy, counts) in &interval.proxies {
-            let step = Step {
+            let step = ProxyInterval {
                 start_ms,
-                at: now,
+                end: now,
                 seconds: interval.seconds,
                 counts: *counts,
             };
@@ -170,11 +170,11 @@ impl Monitor {
         }
     }
 
-    fn check_health(&mut self, proxy: &ProxyId, mut step: Step) {
+    fn check_health(&mut self, proxy: &ProxyId, mut step: ProxyInterval) {
         let change = self.change.as_ref().filter(|change| {
-            step.at.saturating_sub(change.at) <= ATTRIBUTION && change.analysis.scope.covers(proxy)
+            step.end.saturating_sub(change.started_at) <= ATTRIBUTION && change.analysis.scope.covers(proxy)
         });
-        let mut policy = Policy {
+        let mut policy = DetectorPolicy {
             counts_responses: false,
             is_frontend: proxy.is_frontend,
             change: change.map(|change| change.report.revision),
@@ -199,20 +199,20 @@ impl Monitor {
     }
 
     /// Returns the open incidents for gossip, worst first.
-    pub fn answers(&self) -> Answers {
+    pub fn report(&self) -> TrafficFailures {
         let mut incidents = self.incidents();
         incidents.sort_by_key(|(.., incident)| Reverse(incident.requests.failed));
         let finished = self.change.as_ref().filter(|change| !change.is_running());
-        let mut answers = Answers {
+        let mut answers = TrafficFailures {
             watched: finished.map(|change| change.report.revision),
-            ..Answers::default()
+            ..TrafficFailures::default()
         };
         for (proxy, _, incident) in incidents.into_iter().take(MAX_REPORTED) {
             let list = match incident.counts_responses {
                 true => &mut answers.failing,
                 false => &mut answers.unanswered,
             };
-            list.push(Unanswered {
+            list.push(ProxyFailures {
                 name: proxy.name.to_string(),
                 is_frontend: proxy.is_frontend,
                 requests: incident.requests.all,
@@ -226,11 +226,11 @@ impl Monitor {
 
     /// Returns the connection and latency metrics of the backends that have problems on this node, and of those in
     /// `requested`.
-    pub fn paces(&self, requested: &BTreeSet<&str>) -> Vec<BackendPace> {
+    pub fn reports(&self, requested: &BTreeSet<&str>) -> Vec<BackendPerformance> {
         let backends = self.proxies.iter().filter(|(proxy, _)| !proxy.is_frontend);
         let mut paces: Vec<_> = backends
             .map(|(proxy, health)| health.reachability.report(&proxy.name))
-            .filter(|report| report.is_notable() || requested.contains(report.backend.as_str()))
+            .filter(|report| report.is_degraded() || requested.contains(report.backend.as_str()))
             .collect();
         paces.sort_by_key(|report| {
             let failed = report.failing_since_ms.map(|_| report.failed);
@@ -241,7 +241,7 @@ impl Monitor {
     }
 }
 
-impl Change {
+impl ChangeAnalysis {
     fn is_running(&self) -> bool {
         self.report.conclusion.is_none()
     }
@@ -262,7 +262,7 @@ impl Change {
             .alarms
             .sort_by_key(|alarm| !alarm.is_attributable);
         self.report.alarms.truncate(MAX_REPORTED);
-        let seconds = now.saturating_sub(self.at).as_secs_f64();
+        let seconds = now.saturating_sub(self.started_at).as_secs_f64();
         if let Assessment::Done(conclusion) = assess(&[&self.analysis], &self.rules, seconds) {
             self.report.conclusion = Some(conclusion);
         }

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use hafleet_model::NodeId;
-use hafleet_model::report::BackendTrouble;
+use hafleet_model::report::DegradedBackend;
 
 use crate::counters::Sample;
 
@@ -19,7 +19,7 @@ pub enum Observation {
         is_candidate: bool,
         sample: Sample,
         /// The backends with servers that are down.
-        degraded: Vec<BackendTrouble>,
+        degraded: Vec<DegradedBackend>,
     },
     /// HAProxy rejected the new spec, with this error.
     Rejected(String),
@@ -32,18 +32,18 @@ pub enum Observation {
 /// Tracks whether one node's HAProxy and agent keep responding.
 #[derive(Debug, Default)]
 pub struct ProcessCheck {
-    has_answered: bool,
+    has_responded: bool,
     failing_since: Option<Duration>,
 }
 
 impl ProcessCheck {
     /// Returns whether HAProxy has responded at least once.
-    pub fn has_answered(&self) -> bool {
-        self.has_answered
+    pub fn has_responded(&self) -> bool {
+        self.has_responded
     }
 
     pub(crate) fn is_healthy(&self) -> bool {
-        self.has_answered && self.failing_since.is_none()
+        self.has_responded && self.failing_since.is_none()
     }
 
     /// Returns why `node` has failed, if it has. `now` is on a monotonic clock.
@@ -56,12 +56,12 @@ impl ProcessCheck {
         let failing_for = now.saturating_sub(*self.failing_since.get_or_insert(now));
         match observation {
             Observation::Running { .. } => {
-                (self.has_answered, self.failing_since) = (true, None);
+                (self.has_responded, self.failing_since) = (true, None);
                 None
             }
             Observation::Rejected(error) => Some(format!("{node} could not apply the spec: {error}")),
             Observation::HaproxyDown(error) => {
-                let timeout = match self.has_answered {
+                let timeout = match self.has_responded {
                     true => HAPROXY_TIMEOUT,
                     false => AGENT_TIMEOUT,
                 };

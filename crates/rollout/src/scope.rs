@@ -41,7 +41,7 @@ impl Scope {
 
     /// Compares two specs whose `load_balancers` are expanded.
     pub fn between(before: &Spec, after: &Spec) -> Self {
-        let (old, new) = (Outline::of(before), Outline::of(after));
+        let (old, new) = (Outline::from_spec(before), Outline::from_spec(after));
         let differs = |proxy: &&ProxyId| old.proxies.get(*proxy) != new.proxies.get(*proxy);
         let only_in = |outline: &Outline<'_>, other: &Outline<'_>| -> BTreeSet<ProxyId> {
             let routes = outline.routes.iter();
@@ -152,7 +152,7 @@ struct Outline<'a> {
 }
 
 impl<'a> Outline<'a> {
-    fn of(spec: &'a Spec) -> Self {
+    fn from_spec(spec: &'a Spec) -> Self {
         let mut outline = Self::default();
         for frontend in &spec.frontends {
             let name = frontend.name.as_str();

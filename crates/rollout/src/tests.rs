@@ -161,10 +161,10 @@ impl Node {
                 is_candidate,
             );
             match canary.observe(self.now, [(self.id.clone(), observation)].into()) {
-                Some(Action::Fail(reason)) => return (Conclusion::failed(reason), rollback),
+                Some(CanaryAction::Fail(reason)) => return (Conclusion::failed(reason), rollback),
                 Some(action) => {
                     rollback.get_or_insert((self.now - started_at).as_secs());
-                    is_candidate = action == Action::Retry;
+                    is_candidate = action == CanaryAction::Retry;
                     self.reload();
                 }
                 None => {}
@@ -177,9 +177,9 @@ impl Node {
     }
 
     fn start_canary(&mut self, scope: Scope, accept: &[&str]) -> Canary {
-        let rules = Rules {
-            settle: Duration::from_secs(30),
-            patience: Duration::from_secs(600),
+        let rules = AnalysisRules {
+            min_duration: Duration::from_secs(30),
+            timeout: Duration::from_secs(600),
             stop_at: StopAt::default(),
             accepted: accept.iter().map(ToString::to_string).collect(),
         };
@@ -352,7 +352,7 @@ fn unreachable_node_never_passes() {
     });
     assert_eq!(
         action,
-        Some(Action::Fail("lb1 has not responded for 10 s".into()))
+        Some(CanaryAction::Fail("lb1 has not responded for 10 s".into()))
     );
 }
 
@@ -439,10 +439,10 @@ fn failing_backend_is_reported_until_it_recovers() {
     node.run(30, steady_errors);
     assert_eq!(node.monitor.incidents(), []);
     node.run(10, failing);
-    assert_eq!(node.monitor.answers().failing[0].name, "big");
+    assert_eq!(node.monitor.report().failing[0].name, "big");
     node.run(3_600, failing);
     assert_eq!(
-        node.monitor.answers().failing.len(),
+        node.monitor.report().failing.len(),
         1,
         "an outage never becomes the baseline"
     );
@@ -458,7 +458,7 @@ fn incident_keeps_its_size_over_a_restart() {
     node.monitor = Monitor::default();
     node.monitor.restore(&saved);
     node.run(5, trickle);
-    assert!(node.monitor.answers().failing[0].unanswered >= 50);
+    assert!(node.monitor.report().failing[0].unanswered >= 50);
 }
 
 #[test]
@@ -476,7 +476,7 @@ fn unrouted_requests_are_reported_only_after_a_change() {
     node.apply(frontend_change(), &[], half);
     node.run(10, half);
     node.run(900, idle);
-    let unanswered = node.monitor.answers().unanswered;
+    let unanswered = node.monitor.report().unanswered;
     assert_eq!(
         (unanswered[0].name.as_str(), unanswered[0].change.is_some()),
         ("web", true)
@@ -489,7 +489,7 @@ fn incidents_saved_by_release_0_3_are_restored() {
         {"since_ms":7,"change":"4.2","is_open":true,"requests":{"all":100,"failed":50},"share":0.5}]]"#;
     let mut monitor = Monitor::default();
     monitor.restore(&serde_json::from_str::<Vec<_>>(saved).unwrap());
-    let restored = &monitor.answers().unanswered[0];
+    let restored = &monitor.report().unanswered[0];
     assert_eq!(
         (restored.since_ms, restored.change),
         (7, Some(Revision::new(Term(4), 2)))
@@ -504,10 +504,10 @@ fn steadily_failing_connections_are_gossiped() {
     };
     let mut node = Node::after_a_minute_of(normal);
     node.run(10, retried);
-    assert_eq!(node.monitor.paces(&BTreeSet::new()), []);
-    assert_eq!(node.monitor.paces(&["small"].into()).len(), 1);
+    assert_eq!(node.monitor.reports(&BTreeSet::new()), []);
+    assert_eq!(node.monitor.reports(&["small"].into()).len(), 1);
     node.run(20, retried);
-    assert_eq!(node.monitor.paces(&BTreeSet::new())[0].failed, 150);
+    assert_eq!(node.monitor.reports(&BTreeSet::new())[0].failed, 150);
 }
 
 #[test]

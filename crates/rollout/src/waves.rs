@@ -11,20 +11,20 @@ use crate::scope::Scope;
 
 /// A node that can be a canary.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Eligible {
+pub struct EligibleNode {
     pub node: NodeId,
     /// The node's HAProxy version.
     pub version: String,
     /// How much of the change the node's traffic exercises; see [`Scope::coverage`].
     pub coverage: usize,
     /// Whether the node is chosen last among those with equal coverage, because it is the leader.
-    pub is_spared: bool,
+    pub is_deprioritized: bool,
 }
 
-impl Eligible {
+impl EligibleNode {
     /// Returns a key by which better canaries sort first.
     pub fn rank(&self) -> (Reverse<usize>, bool) {
-        (Reverse(self.coverage), self.is_spared)
+        (Reverse(self.coverage), self.is_deprioritized)
     }
 }
 
@@ -54,7 +54,7 @@ impl Scope {
 
 /// The step that follows a wave.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum Next {
+pub enum NextWave {
     /// The wave with this index, and all nodes that run the new spec in it.
     Wave(usize, BTreeSet<NodeId>),
     /// The new spec is promoted to the whole fleet.
@@ -62,12 +62,12 @@ pub enum Next {
 }
 
 /// Returns the first wave from index `from` that adds to the `current` canaries. One node keeps the old spec until the last wave.
-pub fn next(
+pub fn next_wave(
     waves: &[Wave],
     from: usize,
     current: &BTreeSet<NodeId>,
-    eligible: &[Eligible],
-) -> Next {
+    eligible: &[EligibleNode],
+) -> NextWave {
     let last = waves.len().saturating_sub(1);
     let current: BTreeSet<_> = ids(eligible)
         .filter(|node| current.contains(node))
@@ -80,18 +80,18 @@ pub fn next(
             nodes.retain(|node| baseline_node.is_none_or(|baseline_node| baseline_node.node != *node));
         }
         if nodes.len() > current.len() {
-            return Next::Wave(index, nodes);
+            return NextWave::Wave(index, nodes);
         }
     }
-    Next::All
+    NextWave::All
 }
 
-fn ids(eligible: &[Eligible]) -> impl Iterator<Item = NodeId> {
+fn ids(eligible: &[EligibleNode]) -> impl Iterator<Item = NodeId> {
     eligible.iter().map(|candidate| candidate.node.clone())
 }
 
 /// Adds the nodes of `wave` to `current`.
-fn extend(wave: &Wave, current: &BTreeSet<NodeId>, eligible: &[Eligible]) -> BTreeSet<NodeId> {
+fn extend(wave: &Wave, current: &BTreeSet<NodeId>, eligible: &[EligibleNode]) -> BTreeSet<NodeId> {
     let mut nodes = current.clone();
     let target_size = match wave {
         Wave::Count(count) => *count,
@@ -102,7 +102,7 @@ fn extend(wave: &Wave, current: &BTreeSet<NodeId>, eligible: &[Eligible]) -> BTr
         }
     };
     while nodes.len() < target_size {
-        let is_selected = |candidate: &&Eligible| nodes.contains(&candidate.node);
+        let is_selected = |candidate: &&EligibleNode| nodes.contains(&candidate.node);
         let versions: BTreeSet<_> = eligible
             .iter()
             .filter(is_selected)
@@ -126,17 +126,17 @@ fn extend(wave: &Wave, current: &BTreeSet<NodeId>, eligible: &[Eligible]) -> BTr
 mod tests {
     use super::*;
 
-    fn fleet(nodes: usize) -> Vec<Eligible> {
-        let eligible = |number| Eligible {
+    fn fleet(nodes: usize) -> Vec<EligibleNode> {
+        let eligible = |number| EligibleNode {
             node: NodeId::new(format!("lb{number}")).unwrap(),
             version: if number == 5 { "3.2" } else { "3.0" }.into(),
             coverage: 0,
-            is_spared: number == 1,
+            is_deprioritized: number == 1,
         };
         (1..=nodes).map(eligible).collect()
     }
 
-    fn named(names: &[&str]) -> BTreeSet<NodeId> {
+    fn node_ids(names: &[&str]) -> BTreeSet<NodeId> {
         let names = names.iter().copied();
         names.map(|name| NodeId::new(name).unwrap()).collect()
     }
@@ -144,7 +144,7 @@ mod tests {
     fn waves(rules: &[Wave], nodes: usize) -> Vec<String> {
         let (eligible, mut canaries, mut from) = (fleet(nodes), BTreeSet::new(), 0);
         let mut waves = Vec::new();
-        while let Next::Wave(index, nodes) = next(rules, from, &canaries, &eligible) {
+        while let NextWave::Wave(index, nodes) = next_wave(rules, from, &canaries, &eligible) {
             assert!(nodes.is_superset(&canaries));
             let names: Vec<_> = nodes.iter().map(NodeId::as_str).collect();
             waves.push(names.join(" "));
@@ -161,8 +161,8 @@ mod tests {
         assert_eq!(waves(&typical, 1), [""; 0]);
         assert_eq!(waves(&[Wave::Count(3), Wave::ALL], 3), ["lb2 lb3"]);
         let by_name = [
-            Wave::Nodes(named(&["lb4", "lb99"])),
-            Wave::Nodes(named(&["lb1"])),
+            Wave::Nodes(node_ids(&["lb4", "lb99"])),
+            Wave::Nodes(node_ids(&["lb1"])),
             Wave::Share(50),
             Wave::ALL,
         ];
@@ -172,7 +172,7 @@ mod tests {
     #[test]
     fn lost_node_leaves_the_wave() {
         let rules = [Wave::Count(1), Wave::Count(2), Wave::ALL];
-        let next = next(&rules, 1, &named(&["lb9"]), &fleet(5));
-        assert_eq!(next, Next::Wave(1, named(&["lb2", "lb5"])));
+        let next = next_wave(&rules, 1, &node_ids(&["lb9"]), &fleet(5));
+        assert_eq!(next, NextWave::Wave(1, node_ids(&["lb2", "lb5"])));
     }
 }

@@ -9,60 +9,60 @@ use std::io;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
-use hafleet_cluster::machines::{Change, HistoryRecord, KnownMember, Promises, Storage};
+use hafleet_cluster::machines::{StoreChange, HistoryRecord, KnownMember, Promises, Storage};
 use hafleet_cluster::{Conflict, ConflictReason, StoreError};
-use hafleet_model::{Document, DocumentKind, Header, NodeId, Origin, Stamp, Term};
+use hafleet_model::{Document, DocumentKind, Header, NodeId, FleetId, RevisionId, Term};
 use parking_lot::{Mutex, MutexGuard};
 use redb::StorageBackend;
 
-use crate::flaw::Lie;
+use crate::flaw::DurabilityBug;
 use crate::rng::Rng;
 
 /// The faults that are armed on a disk.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
-pub struct Trouble {
+pub struct DiskFaults {
     /// The write during which the power fails, counting the next write as 1.
     pub power_fails_in: Option<u64>,
     /// Whether the interrupted write takes effect.
-    pub is_last_kept: bool,
+    pub keeps_interrupted_write: bool,
     /// Whether writes fail for lack of space.
     pub is_full: bool,
 }
 
 /// The stored revisions of one document.
 #[derive(Debug, Clone, Default)]
-struct Shelf {
+struct DocumentTables {
     history: BTreeMap<(u64, u64), HistoryRecord>,
-    conflicts: BTreeMap<Stamp, Conflict>,
-    bodies: BTreeMap<Stamp, String>,
+    conflicts: BTreeMap<RevisionId, Conflict>,
+    bodies: BTreeMap<RevisionId, String>,
 }
 
 #[derive(Debug, Clone, Default)]
-struct Content {
+struct DiskContent {
     owner: Option<NodeId>,
     generation: u64,
     term: Term,
     promised: Option<(Term, NodeId)>,
     is_established: bool,
-    origin: Option<Origin>,
+    origin: Option<FleetId>,
     members: BTreeMap<String, KnownMember>,
-    shelves: BTreeMap<DocumentKind, Shelf>,
+    documents: BTreeMap<DocumentKind, DocumentTables>,
 }
 
 #[derive(Debug, Default)]
-struct State {
-    content: Content,
-    lie: Option<Unsynced>,
-    trouble: Trouble,
-    is_dead: bool,
+struct DiskState {
+    content: DiskContent,
+    faulty_sync: Option<FaultySync>,
+    faults: DiskFaults,
+    has_lost_power: bool,
 }
 
 /// The state of a disk that acknowledges writes before they are durable.
 #[derive(Debug)]
-struct Unsynced {
-    lie: Lie,
+struct FaultySync {
+    bug: DurabilityBug,
     /// The content as of the last sync.
-    synced: Content,
+    synced: DiskContent,
     /// The number of writes since the bug was injected.
     writes: u64,
 }
@@ -73,15 +73,15 @@ const SYNC_EVERY: u64 = 4;
 /// One node's in-memory storage, which survives restarts of the node.
 #[derive(Debug, Default)]
 pub struct MemoryStorage {
-    state: Mutex<State>,
+    state: Mutex<DiskState>,
 }
 
 impl Clone for MemoryStorage {
     /// Copies the content, but not the injected faults.
     fn clone(&self) -> Self {
-        let state = State {
+        let state = DiskState {
             content: self.state.lock().content.clone(),
-            ..State::default()
+            ..DiskState::default()
         };
         Self {
             state: Mutex::new(state),
@@ -91,30 +91,30 @@ impl Clone for MemoryStorage {
 
 impl MemoryStorage {
     /// Returns the whole content as a string, for comparing and hashing disks.
-    pub fn content(&self) -> String {
+    pub fn dump(&self) -> String {
         format!("{:?}", self.state.lock().content)
     }
 
-    pub fn set_trouble(&self, faults: Trouble) {
-        self.state.lock().trouble = faults;
+    pub fn set_faults(&self, faults: DiskFaults) {
+        self.state.lock().faults = faults;
     }
 
-    pub fn is_dead(&self) -> bool {
-        self.state.lock().is_dead
+    pub fn has_lost_power(&self) -> bool {
+        self.state.lock().has_lost_power
     }
 
     /// Restores power and clears the armed faults.
-    pub fn revive(&self) {
+    pub fn restore_power(&self) {
         let mut state = self.state.lock();
-        state.is_dead = false;
-        state.trouble = Trouble::default();
+        state.has_lost_power = false;
+        state.faults = DiskFaults::default();
     }
 
     /// Makes the disk lose acknowledged writes as `bug` describes.
-    pub fn set_lie(&self, bug: Lie) {
+    pub fn inject_bug(&self, bug: DurabilityBug) {
         let mut state = self.state.lock();
-        state.lie = Some(Unsynced {
-            lie: bug,
+        state.faulty_sync = Some(FaultySync {
+            bug,
             synced: state.content.clone(),
             writes: 0,
         });
@@ -123,51 +123,51 @@ impl MemoryStorage {
     /// Discards the unsynced data if a [`DurabilityBug`] was injected.
     pub fn lose_power(&self) {
         let state = &mut *self.state.lock();
-        let Some(Unsynced { lie: bug, synced, .. }) = &state.lie else {
+        let Some(FaultySync { bug, synced, .. }) = &state.faulty_sync else {
             return;
         };
         match bug {
-            Lie::Terms => state.content.term = synced.term,
-            Lie::Revisions => state.content.shelves.clone_from(&synced.shelves),
-            Lie::Generations => state.content.generation = 0,
-            Lie::Conflicts => {}
+            DurabilityBug::Terms => state.content.term = synced.term,
+            DurabilityBug::Revisions => state.content.documents.clone_from(&synced.documents),
+            DurabilityBug::Generations => state.content.generation = 0,
+            DurabilityBug::Conflicts => {}
         }
     }
 
-    fn read<T>(&self, read: impl FnOnce(&Content) -> T) -> Result<T, StoreError> {
+    fn read<T>(&self, read: impl FnOnce(&DiskContent) -> T) -> Result<T, StoreError> {
         let state = self.state.lock();
-        match state.is_dead {
-            true => Err(failed("power failure")),
+        match state.has_lost_power {
+            true => Err(transaction_error("power failure")),
             false => Ok(read(&state.content)),
         }
     }
 
-    fn write<T>(&self, write: impl FnOnce(&mut Content) -> T) -> Result<T, StoreError> {
+    fn write<T>(&self, write: impl FnOnce(&mut DiskContent) -> T) -> Result<T, StoreError> {
         let mut state = self.state.lock();
-        if state.is_dead {
-            return Err(failed("power failure"));
+        if state.has_lost_power {
+            return Err(transaction_error("power failure"));
         }
-        if state.trouble.is_full {
-            return Err(failed("no space left on device"));
+        if state.faults.is_full {
+            return Err(transaction_error("no space left on device"));
         }
-        if let Some(remaining) = &mut state.trouble.power_fails_in {
+        if let Some(remaining) = &mut state.faults.power_fails_in {
             *remaining = remaining.saturating_sub(1);
             if *remaining == 0 {
-                state.is_dead = true;
-                if state.trouble.is_last_kept {
+                state.has_lost_power = true;
+                if state.faults.keeps_interrupted_write {
                     write(&mut state.content);
                 }
-                return Err(failed("power failure"));
+                return Err(transaction_error("power failure"));
             }
         }
-        state.sync_sometimes();
+        state.sync_if_due();
         Ok(write(&mut state.content))
     }
 }
 
-impl State {
-    fn sync_sometimes(&mut self) {
-        if let Some(faulty_sync) = &mut self.lie {
+impl DiskState {
+    fn sync_if_due(&mut self) {
+        if let Some(faulty_sync) = &mut self.faulty_sync {
             faulty_sync.writes += 1;
             if faulty_sync.writes % SYNC_EVERY == 0 {
                 faulty_sync.synced = self.content.clone();
@@ -176,51 +176,51 @@ impl State {
     }
 }
 
-fn failed(reason: &str) -> StoreError {
+fn transaction_error(reason: &str) -> StoreError {
     StoreError::Transaction {
         path: "memory".into(),
         reason: reason.into(),
     }
 }
 
-impl Shelf {
-    fn apply(&mut self, change: &Change) {
+impl DocumentTables {
+    fn apply(&mut self, change: &StoreChange) {
         for (revision_id, reason) in &change.lost {
             let is_lost = |record: &HistoryRecord| record.stamp == *revision_id;
-            if !self.history.get(&key(*revision_id)).is_some_and(is_lost) {
+            if !self.history.get(&history_key(*revision_id)).is_some_and(is_lost) {
                 continue;
             }
-            let record = self.history.remove(&key(*revision_id));
+            let record = self.history.remove(&history_key(*revision_id));
             if let Some(mut header) = record.and_then(|record| record.header) {
-                header.origin = change.lost_of.or(header.origin);
-                self.conflict(header, *reason, change.now_ms);
+                header.origin = change.lost_origin.or(header.origin);
+                self.insert_conflict(header, *reason, change.now_ms);
             }
         }
         for revision_id in &change.between {
             let conflict = self.conflicts.remove(revision_id);
-            let existing = self.history.get(&key(*revision_id));
+            let existing = self.history.get(&history_key(*revision_id));
             let existing = existing.filter(|record| record.stamp == *revision_id);
             let existing_header = existing.and_then(|record| record.header.clone());
             let header = conflict.map(|conflict| conflict.header);
             self.insert(*revision_id, header.or(existing_header));
         }
         if let Some(document) = &change.put {
-            self.conflicts.remove(&document.stamp());
-            self.insert(document.stamp(), Some(document.header().clone()));
-            self.body(document);
+            self.conflicts.remove(&document.revision_id());
+            self.insert(document.revision_id(), Some(document.header().clone()));
+            self.insert_body(document);
         }
         if let Some((document, reason)) = &change.conflict {
-            self.conflict(document.header().clone(), *reason, change.now_ms);
-            self.body(document);
+            self.insert_conflict(document.header().clone(), *reason, change.now_ms);
+            self.insert_body(document);
         }
         for revision_id in &change.trimmed {
-            self.history.remove(&key(*revision_id));
+            self.history.remove(&history_key(*revision_id));
             self.bodies.remove(revision_id);
         }
-        for revision_id in &change.emptied {
+        for revision_id in &change.evicted_bodies {
             self.bodies.remove(revision_id);
         }
-        for revision_id in &change.dropped {
+        for revision_id in &change.evicted_conflicts {
             if self.conflicts.remove(revision_id).is_some() {
                 self.bodies.remove(revision_id);
             }
@@ -235,17 +235,17 @@ impl Shelf {
         }
     }
 
-    fn insert(&mut self, revision_id: Stamp, header: Option<Header>) {
+    fn insert(&mut self, revision_id: RevisionId, header: Option<Header>) {
         self.history
-            .insert(key(revision_id), HistoryRecord { stamp: revision_id, header });
+            .insert(history_key(revision_id), HistoryRecord { stamp: revision_id, header });
     }
 
-    fn body(&mut self, document: &Document) {
+    fn insert_body(&mut self, document: &Document) {
         self.bodies
-            .insert(document.stamp(), document.body().to_owned());
+            .insert(document.revision_id(), document.body().to_owned());
     }
 
-    fn conflict(&mut self, header: Header, reason: ConflictReason, found_at_ms: i64) {
+    fn insert_conflict(&mut self, header: Header, reason: ConflictReason, found_at_ms: i64) {
         let conflict = Conflict {
             reason,
             found_at_ms,
@@ -255,7 +255,7 @@ impl Shelf {
     }
 }
 
-fn key(revision_id: Stamp) -> (u64, u64) {
+fn history_key(revision_id: RevisionId) -> (u64, u64) {
     (revision_id.revision.term.0, revision_id.revision.sequence)
 }
 
@@ -293,11 +293,11 @@ impl Storage for MemoryStorage {
         self.write(|state| state.is_established = true)
     }
 
-    fn origin(&self) -> Result<Option<Origin>, StoreError> {
+    fn origin(&self) -> Result<Option<FleetId>, StoreError> {
         self.read(|state| state.origin)
     }
 
-    fn set_origin(&self, origin: Option<Origin>) -> Result<(), StoreError> {
+    fn set_origin(&self, origin: Option<FleetId>) -> Result<(), StoreError> {
         self.write(|state| state.origin = origin)
     }
 
@@ -317,12 +317,12 @@ impl Storage for MemoryStorage {
     }
 
     fn promise(&self, term: Term, leader: &NodeId) -> Result<Term, StoreError> {
-        let check = |state: &Content| {
+        let check = |state: &DiskContent| {
             let promises = Promises {
                 highest: state.term,
                 last: state.promised.clone(),
             };
-            promises.answer(term, leader)
+            promises.check(term, leader)
         };
         if let Some(outcome) = self.read(check)? {
             return Ok(outcome);
@@ -336,18 +336,18 @@ impl Storage for MemoryStorage {
 
     fn history(&self, kind: DocumentKind) -> Result<Vec<HistoryRecord>, StoreError> {
         self.read(|state| {
-            let tables = state.shelves.get(&kind);
+            let tables = state.documents.get(&kind);
             tables.map_or_else(Vec::new, |tables| tables.history.values().cloned().collect())
         })
     }
 
-    fn body(&self, kind: DocumentKind, revision_id: Stamp) -> Result<Option<String>, StoreError> {
-        self.read(|state| state.shelves.get(&kind)?.bodies.get(&revision_id).cloned())
+    fn body(&self, kind: DocumentKind, revision_id: RevisionId) -> Result<Option<String>, StoreError> {
+        self.read(|state| state.documents.get(&kind)?.bodies.get(&revision_id).cloned())
     }
 
-    fn body_lengths(&self, kind: DocumentKind) -> Result<BTreeMap<Stamp, usize>, StoreError> {
+    fn body_lengths(&self, kind: DocumentKind) -> Result<BTreeMap<RevisionId, usize>, StoreError> {
         self.read(|state| {
-            let bodies = state.shelves.get(&kind).map(|tables| &tables.bodies);
+            let bodies = state.documents.get(&kind).map(|tables| &tables.bodies);
             let bodies = bodies.into_iter().flatten();
             bodies.map(|(revision_id, body)| (*revision_id, body.len())).collect()
         })
@@ -355,19 +355,19 @@ impl Storage for MemoryStorage {
 
     fn conflicts(&self, kind: DocumentKind) -> Result<Vec<Conflict>, StoreError> {
         self.read(|state| {
-            let tables = state.shelves.get(&kind);
+            let tables = state.documents.get(&kind);
             tables.map_or_else(Vec::new, |tables| {
                 tables.conflicts.values().cloned().collect()
             })
         })
     }
 
-    fn change(&self, kind: DocumentKind, change: &Change) -> Result<(), StoreError> {
-        let bug = self.state.lock().lie.as_ref().map(|faulty_sync| faulty_sync.lie);
+    fn apply(&self, kind: DocumentKind, change: &StoreChange) -> Result<(), StoreError> {
+        let bug = self.state.lock().faulty_sync.as_ref().map(|faulty_sync| faulty_sync.bug);
         self.write(|state| {
-            let tables = state.shelves.entry(kind).or_default();
+            let tables = state.documents.entry(kind).or_default();
             tables.apply(change);
-            if bug == Some(Lie::Conflicts) {
+            if bug == Some(DurabilityBug::Conflicts) {
                 tables.conflicts.clear();
             }
         })
@@ -377,7 +377,7 @@ impl Storage for MemoryStorage {
         self.read(|state| state.members.values().cloned().collect())
     }
 
-    fn remember_members(&self, updated: &[KnownMember], removed: &[String]) -> Result<(), StoreError> {
+    fn update_members(&self, updated: &[KnownMember], removed: &[String]) -> Result<(), StoreError> {
         self.write(|state| {
             for member in updated {
                 let id = member.report.id.to_string();
@@ -392,84 +392,84 @@ impl Storage for MemoryStorage {
 
 /// An in-memory block device. After a power failure, each unsynced write is independently kept, lost, or torn in half.
 #[derive(Debug, Default)]
-pub struct Blocks {
-    bytes: Mutex<Bytes>,
-    is_dead: AtomicBool,
+pub struct BlockDevice {
+    state: Mutex<DeviceState>,
+    has_lost_power: AtomicBool,
 }
 
 #[derive(Debug, Default)]
-struct Bytes {
+struct DeviceState {
     synced: Vec<u8>,
     /// The content that reads return, including unsynced writes.
-    now: Vec<u8>,
-    writes: Vec<Write>,
-    trouble: Trouble,
+    current: Vec<u8>,
+    unsynced: Vec<UnsyncedWrite>,
+    faults: DiskFaults,
 }
 
 #[derive(Debug)]
-enum Write {
+enum UnsyncedWrite {
     Bytes(u64, Vec<u8>),
     Length(u64),
 }
 
-impl Blocks {
+impl BlockDevice {
     /// Arms `faults`. On this device, `power_fails_in` counts syncs rather than writes.
-    pub fn set_trouble(&self, faults: Trouble) {
-        self.bytes.lock().trouble = faults;
+    pub fn set_faults(&self, faults: DiskFaults) {
+        self.state.lock().faults = faults;
     }
 
-    pub fn is_dead(&self) -> bool {
-        self.is_dead.load(Ordering::SeqCst)
+    pub fn has_lost_power(&self) -> bool {
+        self.has_lost_power.load(Ordering::SeqCst)
     }
 
     pub fn is_empty(&self) -> bool {
-        self.bytes.lock().now.is_empty()
+        self.state.lock().current.is_empty()
     }
 
     pub fn clear(&self) {
-        let mut state = self.bytes.lock();
+        let mut state = self.state.lock();
         state.synced.clear();
-        state.now.clear();
-        state.writes.clear();
+        state.current.clear();
+        state.unsynced.clear();
     }
 
     /// Restores power and uses `rng` to decide which unsynced writes reached the disk.
-    pub fn revive(&self, rng: &mut Rng) {
-        let mut state = self.bytes.lock();
+    pub fn restore_power(&self, rng: &mut Rng) {
+        let mut state = self.state.lock();
         let mut durable = std::mem::take(&mut state.synced);
-        for write in std::mem::take(&mut state.writes) {
+        for write in std::mem::take(&mut state.unsynced) {
             match write {
-                Write::Bytes(offset, data) if rng.happens(50) => {
-                    let end = match rng.happens(10) {
+                UnsyncedWrite::Bytes(offset, data) if rng.chance(50) => {
+                    let end = match rng.chance(10) {
                         true => data.len() / 2,
                         false => data.len(),
                     };
-                    put(&mut durable, offset, data.get(..end).unwrap_or_default());
+                    write_at(&mut durable, offset, data.get(..end).unwrap_or_default());
                 }
-                Write::Length(length) => durable.resize(size(length), 0),
-                Write::Bytes(..) => {}
+                UnsyncedWrite::Length(length) => durable.resize(to_usize(length), 0),
+                UnsyncedWrite::Bytes(..) => {}
             }
         }
-        state.now.clone_from(&durable);
+        state.current.clone_from(&durable);
         state.synced = durable;
-        state.trouble = Trouble::default();
-        self.is_dead.store(false, Ordering::SeqCst);
+        state.faults = DiskFaults::default();
+        self.has_lost_power.store(false, Ordering::SeqCst);
     }
 
-    fn alive(&self) -> Result<MutexGuard<'_, Bytes>, io::Error> {
-        match self.is_dead() {
+    fn lock_if_powered(&self) -> Result<MutexGuard<'_, DeviceState>, io::Error> {
+        match self.has_lost_power() {
             true => Err(io::Error::other("power failure")),
-            false => Ok(self.bytes.lock()),
+            false => Ok(self.state.lock()),
         }
     }
 }
 
-fn size(length: u64) -> usize {
+fn to_usize(length: u64) -> usize {
     usize::try_from(length).unwrap_or_default()
 }
 
-fn put(bytes: &mut Vec<u8>, offset: u64, data: &[u8]) {
-    let start = size(offset);
+fn write_at(bytes: &mut Vec<u8>, offset: u64, data: &[u8]) {
+    let start = to_usize(offset);
     if bytes.len() < start + data.len() {
         bytes.resize(start + data.len(), 0);
     }
@@ -480,61 +480,61 @@ fn put(bytes: &mut Vec<u8>, offset: u64, data: &[u8]) {
 
 /// The redb backend for one open database on a [`BlockDevice`].
 #[derive(Debug, Clone)]
-pub struct Opened(pub Arc<Blocks>);
+pub struct DeviceHandle(pub Arc<BlockDevice>);
 
-impl StorageBackend for Opened {
+impl StorageBackend for DeviceHandle {
     fn len(&self) -> Result<u64, io::Error> {
-        Ok(self.0.alive()?.now.len() as u64)
+        Ok(self.0.lock_if_powered()?.current.len() as u64)
     }
 
     fn read(&self, offset: u64, out: &mut [u8]) -> Result<(), io::Error> {
-        let state = self.0.alive()?;
-        let start = size(offset);
-        let data = state.now.get(start..start + out.len());
+        let state = self.0.lock_if_powered()?;
+        let start = to_usize(offset);
+        let data = state.current.get(start..start + out.len());
         let data = data.ok_or_else(|| io::Error::from(io::ErrorKind::UnexpectedEof))?;
         out.copy_from_slice(data);
         Ok(())
     }
 
     fn set_len(&self, len: u64) -> Result<(), io::Error> {
-        let mut state = self.0.alive()?;
-        state.now.resize(size(len), 0);
-        state.writes.push(Write::Length(len));
+        let mut state = self.0.lock_if_powered()?;
+        state.current.resize(to_usize(len), 0);
+        state.unsynced.push(UnsyncedWrite::Length(len));
         Ok(())
     }
 
     fn sync_data(&self) -> Result<(), io::Error> {
-        let mut state = self.0.alive()?;
-        if state.trouble.is_full {
+        let mut state = self.0.lock_if_powered()?;
+        if state.faults.is_full {
             return Err(io::Error::from(io::ErrorKind::StorageFull));
         }
-        if let Some(remaining) = &mut state.trouble.power_fails_in {
+        if let Some(remaining) = &mut state.faults.power_fails_in {
             *remaining = remaining.saturating_sub(1);
             if *remaining == 0 {
-                if state.trouble.is_last_kept {
-                    settle(&mut state);
+                if state.faults.keeps_interrupted_write {
+                    sync_writes(&mut state);
                 }
-                self.0.is_dead.store(true, Ordering::SeqCst);
+                self.0.has_lost_power.store(true, Ordering::SeqCst);
                 return Err(io::Error::other("power failure"));
             }
         }
-        settle(&mut state);
+        sync_writes(&mut state);
         Ok(())
     }
 
     fn write(&self, offset: u64, data: &[u8]) -> Result<(), io::Error> {
-        let mut state = self.0.alive()?;
-        put(&mut state.now, offset, data);
-        state.writes.push(Write::Bytes(offset, data.to_vec()));
+        let mut state = self.0.lock_if_powered()?;
+        write_at(&mut state.current, offset, data);
+        state.unsynced.push(UnsyncedWrite::Bytes(offset, data.to_vec()));
         Ok(())
     }
 }
 
-fn settle(state: &mut Bytes) {
-    for write in std::mem::take(&mut state.writes) {
+fn sync_writes(state: &mut DeviceState) {
+    for write in std::mem::take(&mut state.unsynced) {
         match write {
-            Write::Bytes(offset, data) => put(&mut state.synced, offset, &data),
-            Write::Length(length) => state.synced.resize(size(length), 0),
+            UnsyncedWrite::Bytes(offset, data) => write_at(&mut state.synced, offset, &data),
+            UnsyncedWrite::Length(length) => state.synced.resize(to_usize(length), 0),
         }
     }
 }

@@ -12,7 +12,7 @@ use hafleet_cluster::machines::Facts;
 use hafleet_dns::RecordSet;
 use hafleet_dns::provider::Change;
 use hafleet_model::rollout::Rollout;
-use hafleet_model::{Digest, NodeId, Stamp, Term};
+use hafleet_model::{Digest, NodeId, RevisionId, Term};
 
 use crate::publication::NAME;
 
@@ -83,7 +83,7 @@ pub enum Flaw {
 
 /// The data that a faulty disk loses after reporting it as durable.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Lie {
+pub enum DurabilityBug {
     /// The last term updates before a power failure.
     Terms,
     /// The last revisions before a power failure.
@@ -96,7 +96,7 @@ pub enum Lie {
 
 impl Flaw {
     /// Returns the IDs of the invariants, at least one of which this flaw must violate.
-    pub fn breaks(self) -> &'static [&'static str] {
+    pub fn expected_violations(self) -> &'static [&'static str] {
         match self {
             Self::TermNotDurable => &["I1"],
             Self::GenerationForgotten | Self::OldestRunBelieved => &["I5"],
@@ -127,97 +127,97 @@ impl Flaw {
 
 /// The hooks through which the drivers inject a flaw. Without a flaw, every hook gives the correct behaviour.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
-pub(crate) struct Keeping(pub(crate) Option<Flaw>);
+pub(crate) struct FlawInjector(pub(crate) Option<Flaw>);
 
-impl Keeping {
-    fn is_without(self, flaw: Flaw) -> bool {
+impl FlawInjector {
+    fn injects(self, flaw: Flaw) -> bool {
         self.0 == Some(flaw)
     }
 
-    pub(crate) fn lie(self) -> Option<Lie> {
+    pub(crate) fn durability_bug(self) -> Option<DurabilityBug> {
         match self.0? {
-            Flaw::TermNotDurable => Some(Lie::Terms),
-            Flaw::RevisionNotDurable => Some(Lie::Revisions),
-            Flaw::GenerationForgotten => Some(Lie::Generations),
-            Flaw::LoserDropped => Some(Lie::Conflicts),
+            Flaw::TermNotDurable => Some(DurabilityBug::Terms),
+            Flaw::RevisionNotDurable => Some(DurabilityBug::Revisions),
+            Flaw::GenerationForgotten => Some(DurabilityBug::Generations),
+            Flaw::LoserDropped => Some(DurabilityBug::Conflicts),
             _ => None,
         }
     }
 
     /// Returns whether a joining node fetches the revocation lists before it accepts documents.
-    pub(crate) fn asks_first(self) -> bool {
-        !self.is_without(Flaw::NewcomerNotVetted)
+    pub(crate) fn checks_revocations(self) -> bool {
+        !self.injects(Flaw::NewcomerNotVetted)
     }
 
     /// Returns the view that the write state machine receives.
-    pub(crate) fn fleet(self, view: &Arc<View>) -> Arc<View> {
-        if !self.is_without(Flaw::MajorityOfLive) {
+    pub(crate) fn view_for_write(self, view: &Arc<View>) -> Arc<View> {
+        if !self.injects(Flaw::MajorityOfLive) {
             return Arc::clone(view);
         }
         let mut view = View::clone(view);
         view.members.retain(|member| member.liveness.is_live());
-        view.unmet_seeds.clear();
-        view.seeds_short = None;
+        view.unreached_seeds.clear();
+        view.seed_shortfall = None;
         Arc::new(view)
     }
 
     /// Returns the term for which the leader of `term` considers the document up to date, so that it need not request
     /// heads.
-    pub(crate) fn ready(self, prepared: Option<Term>, term: Term) -> Option<Term> {
-        match self.is_without(Flaw::HeadsNotAsked) {
+    pub(crate) fn prepared_term(self, prepared: Option<Term>, term: Term) -> Option<Term> {
+        match self.injects(Flaw::HeadsNotAsked) {
             true => Some(term),
             false => prepared,
         }
     }
 
     /// Returns the ancestry that is stored with a fetched revision.
-    pub(crate) fn ancestry(self, ancestry: &[Stamp]) -> &[Stamp] {
-        match self.is_without(Flaw::AncestryNotFetched) {
+    pub(crate) fn ancestry(self, ancestry: &[RevisionId]) -> &[RevisionId] {
+        match self.injects(Flaw::AncestryNotFetched) {
             true => &[],
             false => ancestry,
         }
     }
 
-    pub(crate) fn leaves_out(self, is_gap: bool) -> bool {
-        self.is_without(Flaw::NothingRepaired) || (is_gap && self.is_without(Flaw::GapsLeft))
+    pub(crate) fn skips_repair(self, is_gap: bool) -> bool {
+        self.injects(Flaw::NothingRepaired) || (is_gap && self.injects(Flaw::GapsLeft))
     }
 
     /// Returns whether gossip uses a generation of a node. `is_oldest` is true for the node's oldest known generation.
-    pub(crate) fn believes(self, is_oldest: bool) -> bool {
-        is_oldest || !self.is_without(Flaw::OldestRunBelieved)
+    pub(crate) fn accepts_generation(self, is_oldest: bool) -> bool {
+        is_oldest || !self.injects(Flaw::OldestRunBelieved)
     }
 
     /// Returns `facts` as the other nodes receive them.
     pub(crate) fn facts(self, facts: &Arc<Facts>) -> Arc<Facts> {
         let mut facts = Arc::clone(facts);
-        if self.is_without(Flaw::ClaimsNotHeard) {
+        if self.injects(Flaw::ClaimsNotHeard) {
             Arc::make_mut(&mut Arc::make_mut(&mut facts).report).claim = None;
         }
-        if self.is_without(Flaw::OriginNotSettled) {
+        if self.injects(Flaw::OriginNotSettled) {
             Arc::make_mut(&mut Arc::make_mut(&mut facts).report).origin = None;
         }
-        if self.is_without(Flaw::NobodyCounted) {
-            Arc::make_mut(&mut facts).counted.clear();
+        if self.injects(Flaw::NobodyCounted) {
+            Arc::make_mut(&mut facts).admitted.clear();
         }
         facts
     }
 
     /// Returns the leader that a peer reports as reachable during a succession.
-    pub(crate) fn heard(self, leader: Option<NodeId>) -> Option<NodeId> {
-        leader.filter(|_| !self.is_without(Flaw::OthersNotHeard))
+    pub(crate) fn reported_leader(self, leader: Option<NodeId>) -> Option<NodeId> {
+        leader.filter(|_| !self.injects(Flaw::OthersNotHeard))
     }
 
     /// Returns whether the fleet's identity is persisted and announced once a quorum has stored it.
-    pub(crate) fn settles_origin(self) -> bool {
-        !self.is_without(Flaw::OriginNotSettled)
+    pub(crate) fn commits_origin(self) -> bool {
+        !self.injects(Flaw::OriginNotSettled)
     }
 
-    pub(crate) fn believes_any_term(self) -> bool {
-        self.is_without(Flaw::FarTermsBelieved)
+    pub(crate) fn accepts_implausible_terms(self) -> bool {
+        self.injects(Flaw::FarTermsBelieved)
     }
 
     /// Returns the spec digest, time and node ID from which a node decides whether it runs the candidate of `rollout`.
-    pub(crate) fn looks_at(
+    pub(crate) fn canary_inputs(
         self,
         rollout: &Rollout,
         (spec, now_ms, node): (Digest, i64, &NodeId),
@@ -236,48 +236,48 @@ impl Keeping {
     }
 
     /// Returns whether an edit of the spec is also applied to the candidate.
-    pub(crate) fn edits_both(self) -> bool {
-        !self.is_without(Flaw::TrialNotEdited)
+    pub(crate) fn edits_candidate(self) -> bool {
+        !self.injects(Flaw::TrialNotEdited)
     }
 
     /// Returns whether a candidate is promoted only over the spec that it is based on.
-    pub(crate) fn promotes_beside(self) -> bool {
-        !self.is_without(Flaw::TrialPromotedOverAny)
+    pub(crate) fn checks_base_on_promotion(self) -> bool {
+        !self.injects(Flaw::TrialPromotedOverAny)
     }
 
     /// Returns whether a rollout is rolled back before the spec that it was based on is restored.
-    pub(crate) fn makes_way(self) -> bool {
-        !self.is_without(Flaw::TrialWayNotMade)
+    pub(crate) fn rolls_back_before_restore(self) -> bool {
+        !self.injects(Flaw::TrialWayNotMade)
     }
 
     /// Returns whether a wave is observed before the next one starts.
-    pub(crate) fn watches_waves(self) -> bool {
-        !self.is_without(Flaw::TrialNotWatched)
+    pub(crate) fn observes_waves(self) -> bool {
+        !self.injects(Flaw::TrialNotWatched)
     }
 
     /// Returns whether a leader starts to observe a rollout that it finds at `wave`.
-    pub(crate) fn takes_up(self, wave: usize) -> bool {
-        wave == 0 || !self.is_without(Flaw::TrialNotLedOn)
+    pub(crate) fn resumes_rollout(self, wave: usize) -> bool {
+        wave == 0 || !self.injects(Flaw::TrialNotLedOn)
     }
 
     /// Returns whether the leader removes finished rollouts from the overrides.
-    pub(crate) fn ends_trials(self) -> bool {
-        !self.is_without(Flaw::TrialNotEnded)
+    pub(crate) fn removes_finished_rollouts(self) -> bool {
+        !self.injects(Flaw::TrialNotEnded)
     }
 
     /// Returns whether a leader behaves as if it had a quorum.
-    pub(crate) fn has_majority(self, has_quorum: bool) -> bool {
-        has_quorum || self.is_without(Flaw::LeaseNotAwaited)
+    pub(crate) fn assumes_quorum(self, has_quorum: bool) -> bool {
+        has_quorum || self.injects(Flaw::LeaseNotAwaited)
     }
 
     /// Returns whether a leader asks a quorum to confirm its term.
     pub(crate) fn confirms_terms(self) -> bool {
-        !self.is_without(Flaw::TermNotConfirmed)
+        !self.injects(Flaw::TermNotConfirmed)
     }
 
     /// Returns whether a leader without a quorum waits before it moves the Elastic IP.
     pub(crate) fn fences_addresses(self) -> bool {
-        !self.is_without(Flaw::AddressNotFenced)
+        !self.injects(Flaw::AddressNotFenced)
     }
 
     /// Returns the batch that is sent to Route 53. `current` holds the records that the leader has read.

@@ -6,42 +6,42 @@ use std::sync::Arc;
 
 use hafleet_cluster::machines::{Facts, GossipNode, GossipState};
 
-use crate::flaw::Keeping;
-use crate::packet::Entry;
+use crate::flaw::FlawInjector;
+use crate::packet::GossipEntry;
 use crate::plan::Millis;
 
 /// How long a node may go without a heartbeat before its peers start to query each other about it.
-const QUIET: Millis = 2_000;
+const SUSPICION_TIMEOUT: Millis = 2_000;
 
 /// One node's gossip state.
 #[derive(Debug)]
 pub(crate) struct Gossip {
-    me: usize,
+    local_index: usize,
     generation: u64,
-    own: Entry,
+    local_entry: GossipEntry,
     /// How long a peer may go without a heartbeat before it is considered dead.
-    detection: Millis,
-    others: BTreeMap<(usize, u64), Known>,
+    detection_timeout: Millis,
+    peers: BTreeMap<(usize, u64), PeerState>,
 }
 
 #[derive(Debug)]
-struct Known {
-    entry: Entry,
+struct PeerState {
+    entry: GossipEntry,
     /// When the heartbeat counter last increased. The first value received does not count, because it may be stale.
-    last_beat: Option<Millis>,
+    last_heartbeat: Option<Millis>,
 }
 
 #[derive(Debug, Default)]
-pub(crate) struct Merged {
+pub(crate) struct MergeOutcome {
     /// Whether anything other than heartbeat counters changed.
-    pub(crate) is_news: bool,
+    pub(crate) has_changes: bool,
     /// A generation of the local node that is newer than the running one.
-    pub(crate) later_run: Option<u64>,
+    pub(crate) newer_generation: Option<u64>,
 }
 
 impl Gossip {
     pub(crate) fn new(local_index: usize, generation: u64, facts: Facts, detection_timeout: Millis) -> Self {
-        let local_entry = Entry {
+        let local_entry = GossipEntry {
             node: local_index,
             generation,
             version: 0,
@@ -49,66 +49,66 @@ impl Gossip {
             facts: Arc::new(facts),
         };
         Self {
-            me: local_index,
+            local_index,
             generation,
-            own: local_entry,
-            detection: detection_timeout,
-            others: BTreeMap::new(),
+            local_entry,
+            detection_timeout,
+            peers: BTreeMap::new(),
         }
     }
 
     /// Replaces the local node's facts and returns whether they changed.
     pub(crate) fn publish(&mut self, facts: Facts) -> bool {
-        if *self.own.facts == facts {
+        if *self.local_entry.facts == facts {
             return false;
         }
-        self.own.version += 1;
-        self.own.facts = Arc::new(facts);
+        self.local_entry.version += 1;
+        self.local_entry.facts = Arc::new(facts);
         true
     }
 
-    pub(crate) fn said(&self) -> Facts {
-        Facts::clone(&self.own.facts)
+    pub(crate) fn local_facts(&self) -> Facts {
+        Facts::clone(&self.local_entry.facts)
     }
 
-    pub(crate) fn beat(&mut self) {
-        self.own.heartbeat += 1;
+    pub(crate) fn increment_heartbeat(&mut self) {
+        self.local_entry.heartbeat += 1;
     }
 
     /// Returns the entries of all known nodes, including the local one.
-    pub(crate) fn entries(&self) -> Vec<Entry> {
-        let peer_entries = self.others.values().map(|peer| peer.entry.clone());
-        peer_entries.chain([self.own.clone()]).collect()
+    pub(crate) fn entries(&self) -> Vec<GossipEntry> {
+        let peer_entries = self.peers.values().map(|peer| peer.entry.clone());
+        peer_entries.chain([self.local_entry.clone()]).collect()
     }
 
-    pub(crate) fn merge(&mut self, entries: &[Entry], now: Millis) -> Merged {
-        let mut outcome = Merged::default();
+    pub(crate) fn merge(&mut self, entries: &[GossipEntry], now: Millis) -> MergeOutcome {
+        let mut outcome = MergeOutcome::default();
         for entry in entries {
-            if entry.node == self.me {
+            if entry.node == self.local_index {
                 if entry.generation > self.generation {
-                    outcome.later_run = Some(entry.generation);
+                    outcome.newer_generation = Some(entry.generation);
                 }
                 continue;
             }
-            match self.others.get_mut(&(entry.node, entry.generation)) {
+            match self.peers.get_mut(&(entry.node, entry.generation)) {
                 None => {
-                    let peer = Known {
+                    let peer = PeerState {
                         entry: entry.clone(),
-                        last_beat: None,
+                        last_heartbeat: None,
                     };
-                    self.others.insert((entry.node, entry.generation), peer);
-                    outcome.is_news = true;
+                    self.peers.insert((entry.node, entry.generation), peer);
+                    outcome.has_changes = true;
                 }
                 Some(peer) => {
                     if entry.heartbeat > peer.entry.heartbeat {
-                        outcome.is_news |= peer.last_beat.is_none();
+                        outcome.has_changes |= peer.last_heartbeat.is_none();
                         peer.entry.heartbeat = entry.heartbeat;
-                        peer.last_beat = Some(now);
+                        peer.last_heartbeat = Some(now);
                     }
                     if entry.version > peer.entry.version {
                         peer.entry.version = entry.version;
                         peer.entry.facts = Arc::clone(&entry.facts);
-                        outcome.is_news = true;
+                        outcome.has_changes = true;
                     }
                 }
             }
@@ -118,31 +118,31 @@ impl Gossip {
 
     /// Returns the indices of all known peers.
     pub(crate) fn peers(&self) -> Vec<usize> {
-        let mut peers: Vec<_> = self.others.keys().map(|(node, _)| *node).collect();
+        let mut peers: Vec<_> = self.peers.keys().map(|(node, _)| *node).collect();
         peers.dedup();
         peers
     }
 
-    fn has_beaten(peer: &Known, window: Millis, now: Millis) -> bool {
+    fn has_heartbeat_within(peer: &PeerState, window: Millis, now: Millis) -> bool {
         peer
-            .last_beat
+            .last_heartbeat
             .is_some_and(|last| now.saturating_sub(last) < window)
     }
 
-    pub(crate) fn heard(&self, now: Millis, injector: Keeping) -> GossipState {
+    pub(crate) fn snapshot(&self, now: Millis, injector: FlawInjector) -> GossipState {
         let mut state = GossipState::default();
         let mut previous_node = None;
         // The map is sorted by node and then by generation, oldest first.
-        for peer in self.others.values() {
+        for peer in self.peers.values() {
             let is_oldest = previous_node.replace(peer.entry.node) != Some(peer.entry.node);
-            if !injector.believes(is_oldest) {
+            if !injector.accepts_generation(is_oldest) {
                 continue;
             }
             state.add(GossipNode {
                 facts: injector.facts(&peer.entry.facts),
-                is_alive: Self::has_beaten(peer, self.detection, now),
-                is_beating: Self::has_beaten(peer, QUIET, now),
-                is_fading: false,
+                is_alive: Self::has_heartbeat_within(peer, self.detection_timeout, now),
+                has_recent_heartbeat: Self::has_heartbeat_within(peer, SUSPICION_TIMEOUT, now),
+                is_expiring: false,
             });
         }
         state

@@ -1,6 +1,6 @@
 //! Deterministic simulation testing of whole fleets.
 //!
-//! A seed determines a [`Plan`](plan::Plan): the fleet size and a schedule of faults and client requests. [`run`]
+//! A seed determines a [`Plan`](wave_plan::Plan): the fleet size and a schedule of faults and client requests. [`run`]
 //! executes the plan. It drives the production state machines of `hafleet_cluster::machines` and the pure logic of
 //! `hafleet-dns` from a single event queue, with a simulated network, disk and clock. The invariants of ARCHITECTURE.md
 //! are checked after every step. [`search`] runs many seeds in parallel, and [`shrink`] minimises a plan that causes a
@@ -16,7 +16,7 @@ pub mod disk;
 mod elastic_ip;
 pub mod flaw;
 mod gossip;
-mod hard_days;
+mod host_faults;
 mod machine;
 pub mod mutations;
 mod network;
@@ -27,22 +27,22 @@ mod publication;
 pub mod rng;
 mod search;
 mod shrink;
-mod trial_witness;
-pub mod trials;
-mod witness;
+mod rollout_checker;
+pub mod rollouts;
+mod checker;
 mod world;
 mod zone;
 
-pub use search::{Found, search};
+pub use search::{SearchSummary, search};
 pub use shrink::shrink;
-pub use witness::Violation;
+pub use checker::Violation;
 pub use world::{Report, run};
 
 use plan::Plan;
 
 /// Runs the simulation of one seed.
 pub fn simulate(seed: u64) -> Report {
-    run(&Plan::of(seed), false)
+    run(&Plan::from_seed(seed), false)
 }
 
 /// Shrinks a failing plan and returns a report with the violation and the trace of the minimised plan.
@@ -52,7 +52,7 @@ pub fn explain(plan: &Plan, violation: &Violation) -> String {
     let final_violation = report.violation.as_ref().unwrap_or(violation);
     let mut lines = vec![format!(
         "seed {}: {} violated at {} ms: {}",
-        plan.seed, violation.invariant, violation.at, violation.what
+        plan.seed, violation.invariant, violation.at, violation.message
     )];
     lines.push(format!(
         "shrunk to {} of {} nodes and {} of {} actions:",
@@ -62,6 +62,6 @@ pub fn explain(plan: &Plan, violation: &Violation) -> String {
         plan.actions.len()
     ));
     lines.extend(report.trace.iter().map(|line| format!("  {line}")));
-    lines.push(format!("  {}: {}", final_violation.invariant, final_violation.what));
+    lines.push(format!("  {}: {}", final_violation.invariant, final_violation.message));
     lines.join("\n")
 }

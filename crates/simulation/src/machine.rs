@@ -7,23 +7,23 @@ use std::time::{Duration, Instant};
 use hafleet_cluster::machines::{Clock, Storage};
 use hafleet_cluster::{Store, StoreError};
 
-use crate::disk::{Blocks, MemoryStorage, Opened, Trouble};
-use crate::flaw::Lie;
-use crate::node::Run;
+use crate::disk::{BlockDevice, MemoryStorage, DeviceHandle, DiskFaults};
+use crate::flaw::DurabilityBug;
+use crate::node::NodeProcess;
 use crate::plan::Millis;
 use crate::rng::Rng;
 
 #[derive(Debug)]
 enum Disk {
     Memory(Arc<MemoryStorage>),
-    Blocks(Arc<Blocks>),
+    Device(Arc<BlockDevice>),
 }
 
 impl Disk {
-    fn memory(bug: Option<Lie>) -> Self {
+    fn memory(bug: Option<DurabilityBug>) -> Self {
         let storage: Arc<MemoryStorage> = Arc::default();
         if let Some(bug) = bug {
-            storage.set_lie(bug);
+            storage.inject_bug(bug);
         }
         Self::Memory(storage)
     }
@@ -33,44 +33,44 @@ impl Disk {
 pub(crate) struct Machine {
     disk: Disk,
     wall_offset_ms: Arc<AtomicI64>,
-    pub(crate) run: Option<Run>,
+    pub(crate) process: Option<NodeProcess>,
     pub(crate) stalled_until: Millis,
     /// The start and end of the period in which the disk is unresponsive.
-    pub(crate) disk_hangs: Option<(Millis, Millis)>,
+    pub(crate) disk_hang: Option<(Millis, Millis)>,
     pub(crate) reaches_route53: bool,
     /// Whether the revocation list is stored on the disk.
-    pub(crate) knows_outcast: bool,
+    pub(crate) has_revocation_list: bool,
     /// Whether the disk is full. A power failure does not reset this.
-    pub(crate) is_full: bool,
+    pub(crate) is_disk_full: bool,
 }
 
 /// The wall-clock time at the start of a simulation, in September 2026.
-const BEGINS_MS: i64 = 1_790_000_000_000;
+const START_UNIX_MS: i64 = 1_790_000_000_000;
 
 impl Machine {
-    pub(crate) fn new(has_real_store: bool, bug: Option<Lie>) -> Self {
+    pub(crate) fn new(has_real_store: bool, bug: Option<DurabilityBug>) -> Self {
         Self {
             disk: match has_real_store {
-                true => Disk::Blocks(Arc::default()),
+                true => Disk::Device(Arc::default()),
                 false => Disk::memory(bug),
             },
-            wall_offset_ms: Arc::new(AtomicI64::new(BEGINS_MS)),
-            run: None,
+            wall_offset_ms: Arc::new(AtomicI64::new(START_UNIX_MS)),
+            process: None,
             stalled_until: 0,
-            disk_hangs: None,
+            disk_hang: None,
             reaches_route53: true,
-            knows_outcast: true,
-            is_full: false,
+            has_revocation_list: true,
+            is_disk_full: false,
         }
     }
 
-    pub(crate) fn open(&self) -> Result<Arc<dyn Storage>, StoreError> {
+    pub(crate) fn open_storage(&self) -> Result<Arc<dyn Storage>, StoreError> {
         match &self.disk {
             Disk::Memory(storage) => Ok(Arc::clone(storage) as _),
-            Disk::Blocks(blocks) => {
+            Disk::Device(blocks) => {
                 let blocks = Arc::clone(blocks);
                 let (is_new, device) = (blocks.is_empty(), Arc::clone(&blocks));
-                let store = Store::open_on("blocks", move || Opened(Arc::clone(&device)));
+                let store = Store::open_on("blocks", move || DeviceHandle(Arc::clone(&device)));
                 if is_new && store.is_err() {
                     // The real store renames a new file into place only after it is fully initialised.
                     blocks.clear();
@@ -80,50 +80,50 @@ impl Machine {
         }
     }
 
-    pub(crate) fn set_trouble(&self, faults: Trouble) {
-        let faults = Trouble {
-            is_full: self.is_full,
+    pub(crate) fn set_disk_faults(&self, faults: DiskFaults) {
+        let faults = DiskFaults {
+            is_full: self.is_disk_full,
             ..faults
         };
         match &self.disk {
-            Disk::Memory(storage) => storage.set_trouble(faults),
-            Disk::Blocks(blocks) => blocks.set_trouble(faults),
+            Disk::Memory(storage) => storage.set_faults(faults),
+            Disk::Device(blocks) => blocks.set_faults(faults),
         }
     }
 
     /// Returns whether the power has failed during a write.
-    pub(crate) fn is_dead(&self) -> bool {
+    pub(crate) fn has_lost_power(&self) -> bool {
         match &self.disk {
-            Disk::Memory(storage) => storage.is_dead(),
-            Disk::Blocks(blocks) => blocks.is_dead(),
+            Disk::Memory(storage) => storage.has_lost_power(),
+            Disk::Device(blocks) => blocks.has_lost_power(),
         }
     }
 
     /// Stops the process immediately. The disk is unchanged unless the failure interrupted a write.
     pub(crate) fn lose_power(&mut self) {
-        self.run = None;
+        self.process = None;
         self.stalled_until = 0;
-        self.disk_hangs = None;
-        self.set_trouble(Trouble::default());
+        self.disk_hang = None;
+        self.set_disk_faults(DiskFaults::default());
         if let Disk::Memory(storage) = &self.disk {
             storage.lose_power();
         }
     }
 
-    pub(crate) fn revive(&self, rng: &mut Rng) {
+    pub(crate) fn restore_power(&self, rng: &mut Rng) {
         match &self.disk {
-            Disk::Memory(storage) => storage.revive(),
-            Disk::Blocks(blocks) => blocks.revive(rng),
+            Disk::Memory(storage) => storage.restore_power(),
+            Disk::Device(blocks) => blocks.restore_power(rng),
         }
-        self.set_trouble(Trouble::default());
+        self.set_disk_faults(DiskFaults::default());
     }
 
     /// Returns when the disk becomes responsive again, or 0 if it has not hung.
     pub(crate) fn hangs_until(&self) -> Millis {
-        self.disk_hangs.map_or(0, |(_, until)| until)
+        self.disk_hang.map_or(0, |(_, until)| until)
     }
 
-    pub(crate) fn set_clock(&self, by_ms: i64) {
+    pub(crate) fn step_wall_clock(&self, by_ms: i64) {
         self.wall_offset_ms.fetch_add(by_ms, Ordering::Relaxed);
     }
 

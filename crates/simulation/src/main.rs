@@ -10,9 +10,9 @@ use std::time::Instant;
 use anyhow::Context as _;
 use clap::{Parser, ValueEnum as _};
 use hafleet_simulation::flaw::Flaw;
-use hafleet_simulation::mutations::noticed;
+use hafleet_simulation::mutations::detect_flaw;
 use hafleet_simulation::plan::Plan;
-use hafleet_simulation::{Found, Violation, run, search};
+use hafleet_simulation::{SearchSummary, Violation, run, search};
 
 /// Simulate fleets under faults and check their invariants.
 #[derive(Parser)]
@@ -41,7 +41,7 @@ impl Arguments {
     fn plan(&self, seed: u64) -> Plan {
         Plan {
             flaw: self.flaw,
-            ..Plan::of(seed)
+            ..Plan::from_seed(seed)
         }
     }
 
@@ -66,22 +66,22 @@ fn main() -> anyhow::Result<ExitCode> {
         return Ok(match report.violation {
             None => ExitCode::SUCCESS,
             Some(violation) => {
-                writeln!(out, "{}: {}", violation.invariant, violation.what)?;
+                writeln!(out, "{}: {}", violation.invariant, violation.message)?;
                 ExitCode::FAILURE
             }
         });
     }
     if arguments.flaws {
-        return break_each_rule(&arguments, &mut out);
+        return run_mutation_tests(&arguments, &mut out);
     }
     let started_at = Instant::now();
     let plan = |index| arguments.plan(arguments.from.wrapping_add(index));
-    let on_progress = |passed| progress(&arguments, passed, started_at);
+    let on_progress = |passed| print_progress(&arguments, passed, started_at);
     let summary = search(arguments.seeds, arguments.threads()?, plan, on_progress);
     if let Some(explanation) = summary.explanation() {
         writeln!(out, "{explanation}")?;
     }
-    let Found {
+    let SearchSummary {
         passed,
         events,
         acknowledged,
@@ -103,7 +103,7 @@ fn main() -> anyhow::Result<ExitCode> {
 }
 
 /// Injects each flaw in turn and prints the first seed that detects it, with the violated invariant.
-fn break_each_rule(arguments: &Arguments, out: &mut impl io::Write) -> anyhow::Result<ExitCode> {
+fn run_mutation_tests(arguments: &Arguments, out: &mut impl io::Write) -> anyhow::Result<ExitCode> {
     let flaws = Flaw::value_variants();
     let next = AtomicUsize::new(0);
     let (sender, receiver) = mpsc::channel();
@@ -116,17 +116,17 @@ fn break_each_rule(arguments: &Arguments, out: &mut impl io::Write) -> anyhow::R
             scope.spawn(move || {
                 while let Some(flaw) = flaws.get(next.fetch_add(1, Ordering::Relaxed)) {
                     // Sending fails only after a write to stdout has failed.
-                    let _ = sender.send((*flaw, noticed(*flaw, seeds())));
+                    let _ = sender.send((*flaw, detect_flaw(*flaw, seeds())));
                 }
             });
         }
         drop(sender);
         for (flaw, detection) in receiver {
-            let name = name(flaw);
+            let name = flaw_name(flaw);
             match detection {
                 Some((seed, violation)) => {
                     let Violation {
-                        invariant, what: message, ..
+                        invariant, message, ..
                     } = violation;
                     writeln!(out, "{name:<22} {invariant} violated in seed {seed}: {message}")?;
                 }
@@ -153,12 +153,12 @@ fn break_each_rule(arguments: &Arguments, out: &mut impl io::Write) -> anyhow::R
     })
 }
 
-fn name(flaw: Flaw) -> String {
+fn flaw_name(flaw: Flaw) -> String {
     let value = flaw.to_possible_value();
     value.map_or_else(String::new, |value| value.get_name().to_owned())
 }
 
-fn progress(arguments: &Arguments, passed: u64, started_at: Instant) {
+fn print_progress(arguments: &Arguments, passed: u64, started_at: Instant) {
     let mut stderr = std::io::stderr().lock();
     if !stderr.is_terminal() {
         return;

@@ -2,22 +2,22 @@
 
 use crate::flaw::Flaw;
 use crate::plan::Plan;
-use crate::witness::Violation;
+use crate::checker::Violation;
 use crate::world::run;
 
 /// Returns the plan of `seed` with `flaw` injected.
-pub fn flawed(seed: u64, flaw: Flaw) -> Plan {
+pub fn plan_with_flaw(seed: u64, flaw: Flaw) -> Plan {
     Plan {
         flaw: Some(flaw),
-        ..Plan::of(seed)
+        ..Plan::from_seed(seed)
     }
 }
 
 /// Returns the first of `seeds` in which `flaw` violates one of its expected invariants.
-pub fn noticed(flaw: Flaw, seeds: impl IntoIterator<Item = u64>) -> Option<(u64, Violation)> {
+pub fn detect_flaw(flaw: Flaw, seeds: impl IntoIterator<Item = u64>) -> Option<(u64, Violation)> {
     seeds.into_iter().find_map(|seed| {
-        let violation = run(&flawed(seed, flaw), false).violation?;
-        let is_expected = flaw.breaks().contains(&violation.invariant);
+        let violation = run(&plan_with_flaw(seed, flaw), false).violation?;
+        let is_expected = flaw.expected_violations().contains(&violation.invariant);
         is_expected.then_some((seed, violation))
     })
 }

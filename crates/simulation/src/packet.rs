@@ -2,17 +2,17 @@
 
 use std::sync::Arc;
 
-use hafleet_cluster::machines::{AskError, Facts, PushOutcome, Refusal};
+use hafleet_cluster::machines::{PeerCallError, Facts, PushOutcome, HandlerError};
 use hafleet_dns::RecordSet;
 use hafleet_dns::provider::Change;
-use hafleet_model::{Document, DocumentKind, NodeId, Origin, Stamp, Term};
+use hafleet_model::{Document, DocumentKind, NodeId, FleetId, RevisionId, Term};
 
 use crate::elastic_ip::Association;
 use crate::plan::Millis;
 
 /// The gossiped state of one generation of a node.
 #[derive(Debug, Clone)]
-pub(crate) struct Entry {
+pub(crate) struct GossipEntry {
     pub(crate) node: usize,
     pub(crate) generation: u64,
     /// Incremented whenever the facts change.
@@ -26,8 +26,8 @@ pub(crate) struct Entry {
 pub(crate) enum Packet {
     /// The sender's whole gossip state. Unless `is_reply` is set, the receiver replies with its own.
     Gossip {
-        entries: Vec<Entry>,
-        is_answer: bool,
+        entries: Vec<GossipEntry>,
+        is_reply: bool,
     },
     Request {
         call: u64,
@@ -47,43 +47,43 @@ pub(crate) enum Request {
     },
     Store {
         term: Term,
-        origin: Option<Origin>,
+        origin: Option<FleetId>,
         document: Arc<Document>,
-        ancestry: Vec<Stamp>,
+        ancestry: Vec<RevisionId>,
     },
     Fetch {
         kind: DocumentKind,
-        stamp: Option<Stamp>,
+        stamp: Option<RevisionId>,
     },
     Conflicts {
         kind: DocumentKind,
     },
     /// Fetches the peer's revocation list.
-    ThrownOut,
+    Revocations,
     /// Queries which leader the peer can reach.
-    WhoLeads,
+    ReachableLeader,
 }
 
 /// The successful result of a [`Request`].
 #[derive(Debug, Clone)]
-pub(crate) enum Answer {
-    Heads(Vec<(DocumentKind, Stamp)>),
+pub(crate) enum Response {
+    Heads(Vec<(DocumentKind, RevisionId)>),
     Pushed(PushOutcome),
-    Document(Box<Document>, Vec<Stamp>),
-    Conflicts(Vec<Stamp>),
+    Document(Box<Document>, Vec<RevisionId>),
+    Conflicts(Vec<RevisionId>),
     /// Whether the peer has the revocation list.
-    ThrownOut(bool),
+    Revocations(bool),
     Leader(Option<NodeId>),
 }
 
-pub(crate) type Reply = Result<Answer, AskError>;
+pub(crate) type Reply = Result<Response, PeerCallError>;
 
 /// Converts a handler's error into the error that the caller would receive over gRPC.
-pub(crate) fn refused(error: Refusal) -> AskError {
+pub(crate) fn to_call_error(error: HandlerError) -> PeerCallError {
     match error {
-        Refusal::LaterTerm(term) => AskError::LaterTerm(term),
-        Refusal::NotFound => AskError::NotFound,
-        other => AskError::Failed(other.to_string()),
+        HandlerError::LaterTerm(term) => PeerCallError::LaterTerm(term),
+        HandlerError::NotFound => PeerCallError::NotFound,
+        other => PeerCallError::Failed(other.to_string()),
     }
 }
 
@@ -93,18 +93,18 @@ pub(crate) enum CloudRequest {
     Read,
     Change {
         changes: Vec<Change>,
-        basis: Basis,
+        quorum_context: QuorumContext,
     },
     Move {
         from: Option<Association>,
         to: usize,
-        basis: Basis,
+        quorum_context: QuorumContext,
     },
 }
 
 /// The facts that the checker needs to decide whether the author of a change could have had a quorum.
 #[derive(Debug, Clone, Copy)]
-pub(crate) struct Basis {
+pub(crate) struct QuorumContext {
     /// The start of the period in which a quorum had to confirm the term.
     pub(crate) since: Millis,
     /// The fleet size known to the author.

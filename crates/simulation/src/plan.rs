@@ -6,9 +6,9 @@ use std::fmt;
 use hafleet_model::DocumentKind;
 
 use crate::flaw::Flaw;
-use crate::hard_days;
+use crate::host_faults;
 use crate::rng::Rng;
-use crate::trials::{self, Wish};
+use crate::rollouts::{self, RolloutCommand};
 
 /// A duration in milliseconds, or a time since the start of the simulation.
 pub type Millis = u64;
@@ -27,10 +27,10 @@ pub enum Action {
         is_forced: bool,
     },
     /// Packets from the nodes in `from` to the nodes in `to` are dropped.
-    Cut {
+    Partition {
         from: u16,
         to: u16,
-        is_both_ways: bool,
+        is_bidirectional: bool,
     },
     /// The current leader is partitioned from all other nodes. It still reaches AWS.
     IsolateLeader {
@@ -40,8 +40,8 @@ pub enum Action {
         drops_incoming: bool,
     },
     /// All partitions heal.
-    Mend,
-    Weather(Weather),
+    Heal,
+    SetNetworkQuality(NetworkQuality),
     /// A node loses power, either immediately or during a later disk write.
     PowerLoss {
         node: usize,
@@ -64,7 +64,7 @@ pub enum Action {
         millis: Millis,
     },
     /// A node's wall clock jumps forward, or backward if `by_ms` is negative.
-    SetClock {
+    StepClock {
         node: usize,
         by_ms: i64,
     },
@@ -74,11 +74,11 @@ pub enum Action {
         is_full: bool,
     },
     /// A node receives a request with an implausibly high term.
-    FarCall {
+    SendImplausibleTerm {
         node: usize,
     },
     /// A node stores an implausibly high term, as earlier releases could.
-    FarTerm {
+    StoreImplausibleTerm {
         node: usize,
     },
     /// The nodes in `from` cannot open connections to the nodes in `to`. Connections opened from the other side still
@@ -98,9 +98,9 @@ pub enum Action {
         node: usize,
     },
     /// A client sends a rollout command to `node`, which forwards it like a write.
-    Ask {
+    Rollout {
         node: usize,
-        wish: Wish,
+        command: RolloutCommand,
     },
     /// A node loses or regains access to Route 53 and EC2.
     CutRoute53 {
@@ -111,18 +111,18 @@ pub enum Action {
 
 /// The loss, duplication and delay that apply to all packets between nodes.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Weather {
-    pub lost: u64,
-    pub doubled: u64,
+pub struct NetworkQuality {
+    pub loss_percent: u64,
+    pub duplicate_percent: u64,
     /// The upper bound of the delay. The lower bound is 1 ms, so packets can be reordered.
-    pub longest: Millis,
+    pub max_delay: Millis,
 }
 
-impl Weather {
-    pub const FAIR: Self = Self {
-        lost: 0,
-        doubled: 0,
-        longest: 10,
+impl NetworkQuality {
+    pub const HEALTHY: Self = Self {
+        loss_percent: 0,
+        duplicate_percent: 0,
+        max_delay: 10,
     };
 }
 
@@ -137,13 +137,13 @@ impl fmt::Display for Action {
                 let forced = if *is_forced { " (forced)" } else { "" };
                 write!(f, "a client of n{node} writes {kind}{forced}")
             }
-            Self::Cut {
+            Self::Partition {
                 from,
                 to,
-                is_both_ways: is_bidirectional,
+                is_bidirectional,
             } => {
                 let arrow = if *is_bidirectional { "<->" } else { "->" };
-                write!(f, "partition {} {arrow} {}", set(*from), set(*to))
+                write!(f, "partition {} {arrow} {}", format_node_set(*from), format_node_set(*to))
             }
             Self::IsolateLeader {
                 drops_outgoing,
@@ -156,11 +156,11 @@ impl fmt::Display for Action {
                 };
                 write!(f, "partition the leader {arrow} all other nodes")
             }
-            Self::Mend => f.write_str("all partitions heal"),
-            Self::Weather(quality) => write!(
+            Self::Heal => f.write_str("all partitions heal"),
+            Self::SetNetworkQuality(quality) => write!(
                 f,
                 "network: {}% loss, {}% duplication, up to {} ms delay",
-                quality.lost, quality.doubled, quality.longest
+                quality.loss_percent, quality.duplicate_percent, quality.max_delay
             ),
             Self::PowerLoss {
                 node,
@@ -181,24 +181,24 @@ impl fmt::Display for Action {
             Self::Start { node } => write!(f, "n{node} starts"),
             Self::Leave { node } => write!(f, "n{node} leaves"),
             Self::Stall { node, millis } => write!(f, "n{node} stalls for {millis} ms"),
-            Self::SetClock { node, by_ms } => {
+            Self::StepClock { node, by_ms } => {
                 write!(f, "the clock of n{node} jumps by {by_ms} ms")
             }
             Self::FillDisk { node, is_full } => {
                 let state = if *is_full { "is full" } else { "has free space" };
                 write!(f, "the disk of n{node} {state}")
             }
-            Self::FarCall { node } => write!(f, "n{node} receives an implausible term"),
-            Self::FarTerm { node } => write!(f, "n{node} stores an implausible term"),
+            Self::SendImplausibleTerm { node } => write!(f, "n{node} receives an implausible term"),
+            Self::StoreImplausibleTerm { node } => write!(f, "n{node} stores an implausible term"),
             Self::ClosePorts { from, to } => {
-                write!(f, "{} cannot connect to {}", set(*from), set(*to))
+                write!(f, "{} cannot connect to {}", format_node_set(*from), format_node_set(*to))
             }
             Self::OpenPorts => f.write_str("all ports are open"),
             Self::HangDisk { node, millis } => {
                 write!(f, "the disk of n{node} hangs for {millis} ms")
             }
             Self::Clone { node } => write!(f, "n{node} is cloned"),
-            Self::Ask { node, wish: command } => write!(f, "a client of n{node} requests {command}"),
+            Self::Rollout { node, command } => write!(f, "a client of n{node} requests {command}"),
             Self::CutRoute53 { node, is_cut } => {
                 let state = if *is_cut { "cannot reach" } else { "can reach" };
                 write!(f, "n{node} {state} Route 53")
@@ -207,7 +207,7 @@ impl fmt::Display for Action {
     }
 }
 
-fn set(bits: u16) -> String {
+fn format_node_set(bits: u16) -> String {
     let nodes = (0..MAX_NODES).filter(|node| bits & (1 << node) != 0);
     let names: Vec<_> = nodes.map(|node| format!("n{node}")).collect();
     format!("{{{}}}", names.join(" "))
@@ -215,13 +215,13 @@ fn set(bits: u16) -> String {
 
 /// The history of the fleet's last node. Every kind except `Founder` starts late.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Last {
+pub enum LastNode {
     /// The node starts together with the others.
-    Usual,
+    Founder,
     /// The node replaces a decommissioned machine, and two of its three seed addresses no longer exist.
-    New,
+    Replacement,
     /// The node previously ran as a single-node fleet, whose revisions are higher than this fleet's.
-    TriedAlone,
+    FromOtherFleet,
 }
 
 /// The complete input of a simulation.
@@ -234,26 +234,26 @@ pub struct Plan {
     /// Whether nodes use the real redb store, on a device that loses unsynced writes.
     pub has_real_store: bool,
     /// When the last node first starts, if it joins late without the revocation list that the other nodes have.
-    pub newcomer: Option<Millis>,
-    pub last: Last,
+    pub late_join_at: Option<Millis>,
+    pub last_node: LastNode,
     /// The bug to inject, which is only set for mutation testing.
     pub flaw: Option<Flaw>,
     /// The actions and their times, in chronological order.
     pub actions: Vec<(Millis, Action)>,
     /// When all faults end: partitions heal and all nodes are started.
-    pub calm_from: Millis,
-    pub ends: Millis,
+    pub faults_end_at: Millis,
+    pub ends_at: Millis,
 }
 
 /// The fault-free period at the end of a simulation, within which the fleet must converge.
-pub const CALM: Millis = 45_000;
+pub const RECOVERY_PERIOD: Millis = 45_000;
 /// One in this many seeds uses the real store.
 const REAL_STORE_EVERY: u64 = 64;
 /// One in this many seeds has a node that joins late.
-const NEWCOMER_EVERY: u64 = 16;
+const LATE_JOIN_EVERY: u64 = 16;
 
 impl Plan {
-    pub fn of(seed: u64) -> Self {
+    pub fn from_seed(seed: u64) -> Self {
         let mut rng = Rng::new(seed);
         let nodes = match rng.between(0, 9) {
             0 => 2,
@@ -262,51 +262,51 @@ impl Plan {
             _ => usize::try_from(rng.between(4, 9)).unwrap_or(4),
         };
         // Most plans let the fleet form before the first fault; some inject faults from the start.
-        let faults_start_at = if rng.happens(15) { 0 } else { 8_000 };
+        let faults_start_at = if rng.chance(15) { 0 } else { 8_000 };
         let faults_end_at = faults_start_at + rng.between(10_000, 45_000);
-        let may_force = rng.happens(30);
-        let mut generator = Generator {
+        let may_force = rng.chance(30);
+        let mut generator = ActionGenerator {
             nodes,
             may_force,
-            begins: faults_start_at,
-            calm_from: faults_end_at,
+            faults_start_at,
+            faults_end_at,
             actions: Vec::new(),
         };
-        generator.fill(&mut rng);
-        let late_join_at = newcomer_of(seed, faults_end_at);
-        let last_node = generator.add_terms_and_newcomers(&mut Rng::new(!seed));
+        generator.add_faults_and_writes(&mut rng);
+        let late_join_at = late_join_time(seed, faults_end_at);
+        let last_node = generator.add_terms_and_choose_last_node(&mut Rng::new(!seed));
         let mut actions = generator.actions;
-        actions.extend(hard_days::of(seed, nodes, faults_start_at, faults_end_at));
-        actions.extend(trials::of(seed, nodes, faults_start_at, faults_end_at));
-        actions.extend(blocks_of(seed, nodes, faults_start_at, faults_end_at));
+        actions.extend(host_faults::generate_faults(seed, nodes, faults_start_at, faults_end_at));
+        actions.extend(rollouts::generate_commands(seed, nodes, faults_start_at, faults_end_at));
+        actions.extend(blocklist_writes(seed, nodes, faults_start_at, faults_end_at));
         let faults_end_at = isolate_leader(seed, faults_end_at, &mut actions);
         actions.sort_by_key(|(at, _)| *at);
         Self {
             seed,
             nodes,
             has_real_store: seed % REAL_STORE_EVERY == REAL_STORE_EVERY - 1,
-            newcomer: late_join_at,
-            last: match last_node {
-                _ if late_join_at.is_some() => Last::Usual,
+            late_join_at,
+            last_node: match last_node {
+                _ if late_join_at.is_some() => LastNode::Founder,
                 // A node from another fleet only joins an established fleet. A fleet that is still forming during
                 // faults may form around that node instead, in which case I14 is not guaranteed.
-                Last::TriedAlone if faults_start_at == 0 => Last::Usual,
+                LastNode::FromOtherFleet if faults_start_at == 0 => LastNode::Founder,
                 last_node => last_node,
             },
             flaw: None,
             actions,
-            calm_from: faults_end_at,
-            ends: faults_end_at + CALM,
+            faults_end_at,
+            ends_at: faults_end_at + RECOVERY_PERIOD,
         }
     }
 
-    pub(crate) fn has_trials(&self) -> bool {
+    pub(crate) fn has_rollouts(&self) -> bool {
         let mut actions = self.actions.iter();
-        actions.any(|(_, action)| matches!(action, Action::Ask { .. }))
+        actions.any(|(_, action)| matches!(action, Action::Rollout { .. }))
     }
 
     /// Returns whether any write is forced, in which case a committed revision may become a conflict.
-    pub fn has_force(&self) -> bool {
+    pub fn has_forced_write(&self) -> bool {
         let mut actions = self.actions.iter();
         actions.any(|(_, action)| {
             matches!(
@@ -314,8 +314,8 @@ impl Plan {
                 Action::Write {
                     is_forced: true,
                     ..
-                } | Action::Ask {
-                    wish: Wish::Force,
+                } | Action::Rollout {
+                    command: RolloutCommand::Force,
                     ..
                 }
             )
@@ -340,15 +340,15 @@ fn isolate_leader(seed: u64, after: Millis, actions: &mut Vec<(Millis, Action)>)
 }
 
 /// Returns when the last node joins, for the seeds in which it joins late.
-fn newcomer_of(seed: u64, faults_end_at: Millis) -> Option<Millis> {
-    let has_late_join = seed % NEWCOMER_EVERY == NEWCOMER_EVERY - 3;
+fn late_join_time(seed: u64, faults_end_at: Millis) -> Option<Millis> {
+    let has_late_join = seed % LATE_JOIN_EVERY == LATE_JOIN_EVERY - 3;
     has_late_join.then(|| Rng::new(seed ^ 0x0e3).between(3_000, faults_end_at))
 }
 
 /// Generates blocklist writes, for a quarter of the seeds.
-fn blocks_of(seed: u64, nodes: usize, faults_start_at: Millis, faults_end_at: Millis) -> Vec<(Millis, Action)> {
+fn blocklist_writes(seed: u64, nodes: usize, faults_start_at: Millis, faults_end_at: Millis) -> Vec<(Millis, Action)> {
     let mut rng = Rng::new(seed ^ 0xb10c);
-    let count = if rng.happens(25) {
+    let count = if rng.chance(25) {
         rng.between(1, 4)
     } else {
         0
@@ -364,34 +364,34 @@ fn blocks_of(seed: u64, nodes: usize, faults_start_at: Millis, faults_end_at: Mi
     (0..count).map(write).collect()
 }
 
-struct Generator {
+struct ActionGenerator {
     nodes: usize,
     may_force: bool,
-    begins: Millis,
-    calm_from: Millis,
+    faults_start_at: Millis,
+    faults_end_at: Millis,
     actions: Vec<(Millis, Action)>,
 }
 
-impl Generator {
-    fn fill(&mut self, rng: &mut Rng) {
+impl ActionGenerator {
+    fn add_faults_and_writes(&mut self, rng: &mut Rng) {
         for _ in 0..rng.between(2, 10) {
-            let at = rng.between(self.begins, self.calm_from);
+            let at = rng.between(self.faults_start_at, self.faults_end_at);
             let duration = rng.between(200, 15_000);
-            self.fault(rng, at, (at + duration).min(self.calm_from));
+            self.add_fault(rng, at, (at + duration).min(self.faults_end_at));
         }
         for _ in 0..rng.between(3, 25) {
-            let at = rng.between(2_000, self.calm_from);
-            let kind = match rng.happens(70) {
+            let at = rng.between(2_000, self.faults_end_at);
+            let kind = match rng.chance(70) {
                 true => DocumentKind::Spec,
                 false => DocumentKind::Endpoints,
             };
             let action = Action::Write {
                 node: rng.index(self.nodes),
                 kind,
-                is_forced: self.may_force && rng.happens(20),
+                is_forced: self.may_force && rng.chance(20),
             };
             self.actions.push((at, action.clone()));
-            if rng.happens(25) {
+            if rng.chance(25) {
                 // Some writes follow each other closely.
                 let delay = rng.between(1, 400);
                 self.actions.push((at + delay, action));
@@ -401,88 +401,88 @@ impl Generator {
 
     /// Adds implausible terms and chooses the kind of the last node. `rng` is a separate generator, so these choices do
     /// not affect the rest of the plan.
-    fn add_terms_and_newcomers(&mut self, rng: &mut Rng) -> Last {
-        if rng.happens(20) {
+    fn add_terms_and_choose_last_node(&mut self, rng: &mut Rng) -> LastNode {
+        if rng.chance(20) {
             let node = rng.index(self.nodes);
-            let at = rng.between(self.begins, self.calm_from);
-            self.actions.push((at, Action::FarCall { node }));
+            let at = rng.between(self.faults_start_at, self.faults_end_at);
+            self.actions.push((at, Action::SendImplausibleTerm { node }));
         }
         // A node with an implausible term rejects all pushes, and a two-node fleet needs both nodes for a quorum.
-        if self.nodes > 2 && rng.happens(5) {
+        if self.nodes > 2 && rng.chance(5) {
             let node = rng.index(self.nodes);
-            let at = rng.between(self.begins, self.calm_from);
-            self.actions.push((at, Action::FarTerm { node }));
+            let at = rng.between(self.faults_start_at, self.faults_end_at);
+            self.actions.push((at, Action::StoreImplausibleTerm { node }));
         }
         match rng.between(0, 9) {
-            0 | 1 => Last::New,
-            2 | 3 => Last::TriedAlone,
-            _ => Last::Usual,
+            0 | 1 => LastNode::Replacement,
+            2 | 3 => LastNode::FromOtherFleet,
+            _ => LastNode::Founder,
         }
     }
 
-    fn fault(&mut self, rng: &mut Rng, at: Millis, until: Millis) {
+    fn add_fault(&mut self, rng: &mut Rng, at: Millis, until: Millis) {
         let node = rng.index(self.nodes);
         let mut schedule = |at, action| self.actions.push((at, action));
         match rng.between(0, 15) {
             0..=3 => {
-                let (from, to) = split(rng, self.nodes);
-                let is_bidirectional = rng.happens(70);
+                let (from, to) = split_nodes(rng, self.nodes);
+                let is_bidirectional = rng.chance(70);
                 schedule(
                     at,
-                    Action::Cut {
+                    Action::Partition {
                         from,
                         to,
-                        is_both_ways: is_bidirectional,
+                        is_bidirectional,
                     },
                 );
-                schedule(until, Action::Mend);
+                schedule(until, Action::Heal);
             }
             4 | 5 => {
                 let (from, to) = (1 << node, !(1 << node));
-                let is_bidirectional = rng.happens(60);
+                let is_bidirectional = rng.chance(60);
                 schedule(
                     at,
-                    Action::Cut {
+                    Action::Partition {
                         from,
                         to,
-                        is_both_ways: is_bidirectional,
+                        is_bidirectional,
                     },
                 );
-                schedule(until, Action::Mend);
+                schedule(until, Action::Heal);
             }
             6 => {
                 let mut at = at;
-                let (from, to) = split(rng, self.nodes);
+                let (from, to) = split_nodes(rng, self.nodes);
                 // A flapping partition.
                 while at < until {
                     schedule(
                         at,
-                        Action::Cut {
+                        Action::Partition {
                             from,
                             to,
-                            is_both_ways: true,
+                            is_bidirectional: true,
                         },
                     );
-                    schedule(at + 1_500, Action::Mend);
+                    schedule(at + 1_500, Action::Heal);
                     at += 3_000;
                 }
             }
             7 | 8 => {
-                let quality = Weather {
-                    lost: rng.between(0, 40),
-                    doubled: rng.between(0, 20),
-                    longest: rng.between(5, 3_000),
+                let quality = NetworkQuality {
+                    loss_percent: rng.between(0, 40),
+                    duplicate_percent: rng.between(0, 20),
+                    max_delay: rng.between(5, 3_000),
                 };
-                schedule(at, Action::Weather(quality));
-                schedule(until, Action::Weather(Weather::FAIR));
+                schedule(at, Action::SetNetworkQuality(quality));
+                schedule(until, Action::SetNetworkQuality(NetworkQuality::HEALTHY));
             }
             9..=11 => {
-                let write = if rng.happens(50) {
+                let write = if rng.chance(50) {
                     0
                 } else {
                     rng.between(1, 6)
                 };
-                let is_kept = rng.happens(50);
+                let is_kept = rng.chance(50);
                 schedule(
                     at,
                     Action::PowerLoss {
@@ -504,11 +504,11 @@ impl Generator {
                     millis: until - at,
                 },
             ),
-            14 => match rng.happens(50) {
+            14 => match rng.chance(50) {
                 true => {
                     let magnitude = i64::try_from(rng.between(1_000, 100_000_000)).unwrap_or_default();
-                    let by_ms = if rng.happens(50) { magnitude } else { -magnitude };
-                    schedule(at, Action::SetClock { node, by_ms });
+                    let by_ms = if rng.chance(50) { magnitude } else { -magnitude };
+                    schedule(at, Action::StepClock { node, by_ms });
                 }
                 false => {
                     schedule(
@@ -542,7 +542,7 @@ impl Generator {
 }
 
 /// Splits the nodes randomly into two non-empty bit sets.
-fn split(rng: &mut Rng, nodes: usize) -> (u16, u16) {
+fn split_nodes(rng: &mut Rng, nodes: usize) -> (u16, u16) {
     let all = (1_u16 << nodes) - 1;
     let mut side = u16::try_from(rng.between(1, u64::from(all) - 1)).unwrap_or(1);
     if side == 0 || side == all {

@@ -6,11 +6,11 @@ use std::net::IpAddr;
 use std::time::Duration;
 
 use hafleet_cluster::View;
-use hafleet_dns::lease::{Claimant, Lease, lease, renewal_interval};
-use hafleet_dns::plan::{difference, fenced, present};
+use hafleet_dns::lease::{Claimant, Lease, evaluate_lease, renewal_interval};
+use hafleet_dns::plan::{diff_records, with_fence, current_records};
 use hafleet_dns::provider::Change;
-use hafleet_dns::service::{NodeEvidence, Probe, service};
-use hafleet_dns::wanted::{HealthChecks, wanted};
+use hafleet_dns::service::{NodeObservation, ProbeResult, select_nodes};
+use hafleet_dns::desired::{HealthCheckIds, desired_records};
 use hafleet_dns::{Ownership, RecordData, RecordSet};
 use hafleet_model::spec::{NodeAddress, PublishedName, Routing, TimeSpan};
 use hafleet_model::{FleetName, NodeId, Term};
@@ -20,35 +20,35 @@ use crate::plan::Millis;
 /// The name that the fleet publishes.
 pub(crate) const NAME: &str = "www.test";
 /// The fingerprint of the fleet's root CA in the ownership record.
-const AUTHORITY: &str = "a1";
+const ROOT_CA: &str = "a1";
 /// How long the ownership record must be unchanged before a leader without a quorum may take over the name.
 pub(crate) const LEASE: Duration = Duration::from_secs(15);
 
 /// The leader's next step after reading the zone.
 #[derive(Debug)]
-pub(crate) enum Verdict {
+pub(crate) enum DnsDecision {
     Write(Vec<Change>),
-    Nothing,
+    NoChange,
     /// A rival leader owns the name, so this leader must learn this term and claim a higher one.
     Superseded(Term),
 }
 
 #[derive(Debug)]
-pub(crate) struct Leading<'a> {
+pub(crate) struct LeaderContext<'a> {
     pub(crate) fleet: &'a FleetName,
     pub(crate) view: &'a View,
     pub(crate) term: Term,
     /// Whether the leader believes that it has a quorum.
-    pub(crate) has_majority: bool,
+    pub(crate) has_quorum: bool,
 }
 
 /// The state that a leader keeps about the name during one term.
 #[derive(Debug, Default)]
 pub(crate) struct Publication {
     /// The ownership record that was read last, and when it was first read.
-    seen: Option<(Ownership, Millis)>,
+    last_ownership: Option<(Ownership, Millis)>,
     /// When this leader last sent a batch.
-    written: Millis,
+    last_write_at: Millis,
     is_held: bool,
 }
 
@@ -62,63 +62,63 @@ impl Publication {
     /// a random value for the next ownership record.
     pub(crate) fn decide(
         &mut self,
-        leader: &Leading<'_>,
+        leader: &LeaderContext<'_>,
         records: &[RecordSet],
         probe: impl Fn(&NodeId) -> bool,
         now: Millis,
         nonce: u64,
-    ) -> Verdict {
-        let Leading {
+    ) -> DnsDecision {
+        let LeaderContext {
             fleet,
             view,
             term,
-            has_majority: has_quorum,
+            has_quorum,
         } = *leader;
-        let Some(local) = view.own() else {
-            return Verdict::Nothing;
+        let Some(local) = view.local_member() else {
+            return DnsDecision::NoChange;
         };
         let local_id = local.report.id.clone();
-        let current = present(NAME, records);
-        let unchanged_for = match (&self.seen, &current.ownership) {
+        let current = current_records(NAME, records);
+        let unchanged_for = match (&self.last_ownership, &current.ownership) {
             (Some((previous, since)), Some(ownership)) if previous == ownership => now - since,
             (_, Some(ownership)) => {
-                self.seen = Some((ownership.clone(), now));
+                self.last_ownership = Some((ownership.clone(), now));
                 0
             }
             (_, None) => 0,
         };
         let claimant = Claimant {
             fleet: fleet.clone(),
-            authorities: vec![AUTHORITY.to_owned()],
+            ca_fingerprints: vec![ROOT_CA.to_owned()],
             node: local_id.clone(),
             term,
-            has_majority: has_quorum,
+            has_quorum,
         };
         let unchanged_for = Duration::from_millis(unchanged_for);
-        let lease = lease(&claimant, current.ownership.as_ref(), unchanged_for, LEASE);
+        let lease = evaluate_lease(&claimant, current.ownership.as_ref(), unchanged_for, LEASE);
         self.is_held = lease == Lease::Held;
-        if let Some(term) = rival(&lease, term) {
-            return Verdict::Superseded(term);
+        if let Some(term) = superseding_term(&lease, term) {
+            return DnsDecision::Superseded(term);
         }
         if !lease.may_write() {
-            return Verdict::Nothing;
+            return DnsDecision::NoChange;
         }
-        let nodes = evidence(view, probe);
-        let previously_published = before(&nodes, &current.sets);
-        let name = published();
-        let in_service = service(&nodes, &previously_published, name.min_published);
-        let sets = wanted(&name, fleet, &nodes, &in_service, &HealthChecks::default());
+        let nodes = node_evidence(view, probe);
+        let previously_published = published_nodes(&nodes, &current.sets);
+        let name = published_name();
+        let in_service = select_nodes(&nodes, &previously_published, name.min_published);
+        let sets = desired_records(&name, fleet, &nodes, &in_service, &HealthCheckIds::default());
         let Some(sets) = sets.get(NAME).filter(|sets| !sets.is_empty()) else {
-            return Verdict::Nothing;
+            return DnsDecision::NoChange;
         };
-        let Ok(changes) = difference(NAME, &current, sets, fleet) else {
-            return Verdict::Nothing;
+        let Ok(changes) = diff_records(NAME, &current, sets, fleet) else {
+            return DnsDecision::NoChange;
         };
-        let age = unchanged_for.max(Duration::from_millis(now - self.written));
+        let age = unchanged_for.max(Duration::from_millis(now - self.last_write_at));
         if changes.is_empty() && self.is_held && age < renewal_interval(LEASE) {
-            return Verdict::Nothing;
+            return DnsDecision::NoChange;
         }
-        self.written = now;
+        self.last_write_at = now;
         let next_ownership = match &current.ownership {
             Some(ownership) => ownership.successor(term, &local_id, nonce),
             None => Ownership {
@@ -127,16 +127,16 @@ impl Publication {
                 leader: local_id,
                 sequence: 1,
                 nonce,
-                authority: Some(AUTHORITY.to_owned()),
+                ca_fingerprint: Some(ROOT_CA.to_owned()),
             },
         };
-        Verdict::Write(fenced(NAME, &current, changes, &next_ownership).changes)
+        DnsDecision::Write(with_fence(NAME, &current, changes, &next_ownership).changes)
     }
 }
 
 /// Returns the term that the leader must learn if it has a rival. Only a higher term breaks a tie between two leaders
 /// of the same term, so the one that writes second moves to a higher term too.
-fn rival(lease: &Lease, local_term: Term) -> Option<Term> {
+fn superseding_term(lease: &Lease, local_term: Term) -> Option<Term> {
     match lease {
         Lease::Superseded { term, .. } => Some(*term),
         Lease::Tied { .. } => Some(local_term.next()),
@@ -144,7 +144,7 @@ fn rival(lease: &Lease, local_term: Term) -> Option<Term> {
     }
 }
 
-fn published() -> PublishedName {
+fn published_name() -> PublishedName {
     PublishedName {
         zone: "test".into(),
         name: NAME.into(),
@@ -159,17 +159,17 @@ fn published() -> PublishedName {
     }
 }
 
-fn evidence(view: &View, probe: impl Fn(&NodeId) -> bool) -> BTreeMap<NodeId, NodeEvidence> {
+fn node_evidence(view: &View, probe: impl Fn(&NodeId) -> bool) -> BTreeMap<NodeId, NodeObservation> {
     let members = view.members.iter();
     let evidence = members.map(|member| {
         let id = member.report.id.clone();
         let is_live = member.liveness.is_live();
         let run_probe = || match probe(&id) {
-            true => Probe::Answers,
-            false => Probe::Fails,
+            true => ProbeResult::Succeeded,
+            false => ProbeResult::Failed,
         };
         let probe = (!is_live).then(run_probe);
-        let evidence = NodeEvidence {
+        let evidence = NodeObservation {
             addresses: BTreeMap::from([(NodeAddress::Public, member.report.data_address)]),
             weight: 1,
             is_live,
@@ -184,7 +184,7 @@ fn evidence(view: &View, probe: impl Fn(&NodeId) -> bool) -> BTreeMap<NodeId, No
 }
 
 /// Returns the nodes that have an address in `sets`.
-fn before(nodes: &BTreeMap<NodeId, NodeEvidence>, sets: &[RecordSet]) -> BTreeSet<NodeId> {
+fn published_nodes(nodes: &BTreeMap<NodeId, NodeObservation>, sets: &[RecordSet]) -> BTreeSet<NodeId> {
     let addresses: BTreeSet<IpAddr> = sets
         .iter()
         .flat_map(|set| match &set.data {

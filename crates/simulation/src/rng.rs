@@ -11,16 +11,16 @@ impl Rng {
     /// Creates a generator. Adjacent seeds give uncorrelated sequences.
     pub fn new(seed: u64) -> Self {
         let mut rng = Self { state: seed };
-        rng.state = rng.draw();
+        rng.state = rng.next_u64();
         rng
     }
 
     /// Derives an independent generator from this one.
     pub fn split(&mut self) -> Self {
-        Self::new(self.draw())
+        Self::new(self.next_u64())
     }
 
-    pub fn draw(&mut self) -> u64 {
+    pub fn next_u64(&mut self) -> u64 {
         self.state = self.state.wrapping_add(0x9e37_79b9_7f4a_7c15);
         let mut mixed = self.state;
         mixed = (mixed ^ (mixed >> 30)).wrapping_mul(0xbf58_476d_1ce4_e5b9);
@@ -30,17 +30,17 @@ impl Rng {
 
     /// Returns a number in `low..=high`.
     pub fn between(&mut self, low: u64, high: u64) -> u64 {
-        low + self.draw() % (high.saturating_sub(low) + 1)
+        low + self.next_u64() % (high.saturating_sub(low) + 1)
     }
 
     /// Returns true with a probability of `percent` in 100.
-    pub fn happens(&mut self, percent: u64) -> bool {
-        self.draw() % 100 < percent
+    pub fn chance(&mut self, percent: u64) -> bool {
+        self.next_u64() % 100 < percent
     }
 
     /// Returns an index into a non-empty collection of `length` elements.
     pub fn index(&mut self, length: usize) -> usize {
         let length = u64::try_from(length.max(1)).unwrap_or(u64::MAX);
-        usize::try_from(self.draw() % length).unwrap_or_default()
+        usize::try_from(self.next_u64() % length).unwrap_or_default()
     }
 }

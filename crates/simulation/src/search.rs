@@ -7,14 +7,14 @@ use std::time::Duration;
 
 use crate::explain;
 use crate::plan::Plan;
-use crate::witness::Violation;
+use crate::checker::Violation;
 use crate::world::run;
 
-const TELL: Duration = Duration::from_millis(500);
+const PROGRESS_INTERVAL: Duration = Duration::from_millis(500);
 
 /// The totals of all simulations of a [`search`].
 #[derive(Debug, Clone, Default)]
-pub struct Found {
+pub struct SearchSummary {
     /// The number of simulations without a violation.
     pub passed: u64,
     pub events: u64,
@@ -26,7 +26,7 @@ pub struct Found {
     pub failed: Option<(Plan, Violation)>,
 }
 
-impl Found {
+impl SearchSummary {
     /// Shrinks the failing plan, if any, and returns its report.
     pub fn explanation(&self) -> Option<String> {
         let (plan, violation) = self.failed.as_ref()?;
@@ -38,8 +38,8 @@ impl Found {
 struct Search {
     next: AtomicU64,
     passed: AtomicU64,
-    is_over: AtomicBool,
-    found: Mutex<Found>,
+    should_stop: AtomicBool,
+    summary: Mutex<SearchSummary>,
 }
 
 /// Simulates `plan(index)` for each index in `0..count` on `threads` threads, and stops at the first violation.
@@ -49,30 +49,30 @@ pub fn search(
     threads: usize,
     plan: impl Fn(u64) -> Plan + Sync,
     mut progress: impl FnMut(u64),
-) -> Found {
+) -> SearchSummary {
     let search = Search::default();
     thread::scope(|scope| {
         let workers: Vec<_> = (0..threads.max(1))
-            .map(|_| scope.spawn(|| search.work(count, &plan)))
+            .map(|_| scope.spawn(|| search.run_worker(count, &plan)))
             .collect();
         while workers.iter().any(|worker| !worker.is_finished()) {
             progress(search.passed.load(Ordering::Relaxed));
-            thread::park_timeout(TELL);
+            thread::park_timeout(PROGRESS_INTERVAL);
         }
     });
-    search.found.into_inner().unwrap_or_default()
+    search.summary.into_inner().unwrap_or_default()
 }
 
 impl Search {
-    fn work(&self, count: u64, plan: &impl Fn(u64) -> Plan) {
-        while !self.is_over.load(Ordering::Relaxed) {
+    fn run_worker(&self, count: u64, plan: &impl Fn(u64) -> Plan) {
+        while !self.should_stop.load(Ordering::Relaxed) {
             let index = self.next.fetch_add(1, Ordering::Relaxed);
             if index >= count {
                 return;
             }
             let plan = plan(index);
             let report = run(&plan, false);
-            let Ok(mut summary) = self.found.lock() else {
+            let Ok(mut summary) = self.summary.lock() else {
                 return;
             };
             let (acknowledged, committed) = report.acknowledged;
@@ -84,7 +84,7 @@ impl Search {
                 self.passed.store(summary.passed, Ordering::Relaxed);
                 continue;
             };
-            self.is_over.store(true, Ordering::Relaxed);
+            self.should_stop.store(true, Ordering::Relaxed);
             // If several workers fail concurrently, report the lowest seed.
             let is_lower = |(other, _): &(Plan, Violation)| plan.seed < other.seed;
             if summary.failed.as_ref().is_none_or(is_lower) {

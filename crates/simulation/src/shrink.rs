@@ -1,35 +1,35 @@
 //! Minimises a failing plan by removing actions and nodes for as long as the same invariant is violated.
 
 use crate::plan::{Action, Plan};
-use crate::witness::Violation;
+use crate::checker::Violation;
 use crate::world::run;
 
 /// The maximum number of simulations per shrink.
-const TRIES: u32 = 600;
+const MAX_ATTEMPTS: u32 = 600;
 
 /// Returns the smallest plan found that violates the same invariant as `violation`, which `plan` caused.
 pub fn shrink(plan: &Plan, violation: &Violation) -> Plan {
     let mut shrinker = Shrinker {
         best: plan.clone(),
         invariant: violation.invariant,
-        tries: 0,
+        attempts: 0,
     };
-    shrinker.without_actions();
-    shrinker.fewer_nodes();
-    shrinker.without_actions();
+    shrinker.remove_actions();
+    shrinker.remove_nodes();
+    shrinker.remove_actions();
     shrinker.best
 }
 
 struct Shrinker {
     best: Plan,
     invariant: &'static str,
-    tries: u32,
+    attempts: u32,
 }
 
 impl Shrinker {
     /// Runs `plan`, keeps it as the best one if it violates the same invariant, and returns whether it did.
-    fn takes(&mut self, plan: Plan) -> bool {
-        self.tries += 1;
+    fn try_plan(&mut self, plan: Plan) -> bool {
+        self.attempts += 1;
         let report = run(&plan, false);
         let fails = report
             .violation
@@ -42,16 +42,16 @@ impl Shrinker {
 
     /// Removes ever smaller chunks of actions (Zeller, Hildebrandt: Simplifying and Isolating Failure-Inducing Input,
     /// 2002).
-    fn without_actions(&mut self) {
+    fn remove_actions(&mut self) {
         let mut chunk_size = self.best.actions.len().div_ceil(2);
-        while chunk_size > 0 && self.tries < TRIES {
+        while chunk_size > 0 && self.attempts < MAX_ATTEMPTS {
             let mut start = 0;
             let mut has_shrunk = false;
-            while start < self.best.actions.len() && self.tries < TRIES {
+            while start < self.best.actions.len() && self.attempts < MAX_ATTEMPTS {
                 let mut plan = self.best.clone();
                 let end = (start + chunk_size).min(plan.actions.len());
                 plan.actions.drain(start..end);
-                if self.takes(plan) {
+                if self.try_plan(plan) {
                     has_shrunk = true;
                 } else {
                     start += chunk_size;
@@ -64,14 +64,14 @@ impl Shrinker {
         }
     }
 
-    fn fewer_nodes(&mut self) {
+    fn remove_nodes(&mut self) {
         // Nodes are removed from the end, so a plan whose last node joins late keeps all its nodes.
-        while self.best.nodes > 2 && self.best.newcomer.is_none() && self.tries < TRIES {
+        while self.best.nodes > 2 && self.best.late_join_at.is_none() && self.attempts < MAX_ATTEMPTS {
             let mut plan = self.best.clone();
             plan.nodes -= 1;
             plan.actions
-                .retain(|(_, action)| of_node(action) < plan.nodes);
-            if !self.takes(plan) {
+                .retain(|(_, action)| target_node(action) < plan.nodes);
+            if !self.try_plan(plan) {
                 return;
             }
         }
@@ -79,25 +79,25 @@ impl Shrinker {
 }
 
 /// Returns the node that `action` targets, or 0 for a network action.
-fn of_node(action: &Action) -> usize {
+fn target_node(action: &Action) -> usize {
     match action {
         Action::Write { node, .. }
         | Action::PowerLoss { node, .. }
         | Action::Start { node }
         | Action::Leave { node }
         | Action::Stall { node, .. }
-        | Action::SetClock { node, .. }
+        | Action::StepClock { node, .. }
         | Action::FillDisk { node, .. }
-        | Action::FarCall { node }
-        | Action::FarTerm { node }
+        | Action::SendImplausibleTerm { node }
+        | Action::StoreImplausibleTerm { node }
         | Action::HangDisk { node, .. }
         | Action::Clone { node }
-        | Action::Ask { node, .. }
+        | Action::Rollout { node, .. }
         | Action::CutRoute53 { node, .. } => *node,
-        Action::Cut { .. }
+        Action::Partition { .. }
         | Action::IsolateLeader { .. }
-        | Action::Mend
-        | Action::Weather(_)
+        | Action::Heal
+        | Action::SetNetworkQuality(_)
         | Action::ClosePorts { .. }
         | Action::OpenPorts => 0,
     }

@@ -12,7 +12,7 @@ use hafleet_model::NodeId;
 
 use crate::plan::Millis;
 use crate::publication::{LEASE, NAME};
-use crate::witness::Seen;
+use crate::checker::CheckResult;
 
 #[derive(Debug, Default)]
 pub(crate) struct Zone {
@@ -29,12 +29,12 @@ struct Holder {
     ownership: Ownership,
     /// When this node took over the name.
     since: Millis,
-    renewed: Millis,
+    renewed_at: Millis,
 }
 
 impl Holder {
     fn has_lease(&self, now: Millis) -> bool {
-        Duration::from_millis(now.saturating_sub(self.renewed)) < LEASE
+        Duration::from_millis(now.saturating_sub(self.renewed_at)) < LEASE
     }
 }
 
@@ -62,7 +62,7 @@ impl Zone {
     }
 
     /// Checks a batch that was just applied. `has_quorum` is whether the network let its writer reach a quorum in its term.
-    pub(crate) fn check(&mut self, changes: &[Change], has_quorum: bool, now: Millis) -> Seen {
+    pub(crate) fn check(&mut self, changes: &[Change], has_quorum: bool, now: Millis) -> CheckResult {
         let is_published = self.records.keys().any(|key| key.name == NAME);
         if self.was_published && !is_published {
             return Err(("I8", format!("{NAME} was left without any address")));
@@ -71,7 +71,7 @@ impl Zone {
         let mut writes = changes
             .iter()
             .filter(|change| !matches!(change, Change::Delete(_)));
-        let Some(ownership) = writes.find_map(|change| Ownership::read(change.record()).ok())
+        let Some(ownership) = writes.find_map(|change| Ownership::from_record(change.record()).ok())
         else {
             return Err(("I9", format!("{NAME} was changed without updating the ownership record")));
         };
@@ -86,7 +86,7 @@ impl Zone {
             }
             let is_takeover = (leader, *term) != (&ownership.leader, ownership.term);
             if is_takeover && !has_quorum && holder.has_lease(now) {
-                let age = now - holder.renewed;
+                let age = now - holder.renewed_at;
                 let message = format!(
                     "{ownership} was written without a quorum, {age} ms after {leader} of term {term}"
                 );
@@ -99,7 +99,7 @@ impl Zone {
         self.holder = Some(Holder {
             ownership,
             since,
-            renewed: now,
+            renewed_at: now,
         });
         Ok(())
     }

@@ -4,13 +4,13 @@ use std::collections::BTreeSet;
 
 use clap::ValueEnum as _;
 use hafleet_simulation::flaw::Flaw;
-use hafleet_simulation::mutations::{flawed, noticed};
+use hafleet_simulation::mutations::{plan_with_flaw, detect_flaw};
 use hafleet_simulation::plan::Plan;
 use hafleet_simulation::run;
 
 /// A seed that detects each flaw. If a change to the simulation invalidates a seed, `make simulate-mutations` finds a
 /// new one.
-const SEEN: &[(Flaw, u64)] = &[
+const DETECTING_SEEDS: &[(Flaw, u64)] = &[
     (Flaw::TermNotDurable, 10),
     (Flaw::RevisionNotDurable, 9),
     (Flaw::GenerationForgotten, 27),
@@ -45,9 +45,9 @@ const SEEN: &[(Flaw, u64)] = &[
 
 #[test]
 fn every_flaw_is_detected() {
-    for (flaw, seed) in SEEN {
-        let detection = noticed(*flaw, [*seed]);
-        let expected = flaw.breaks();
+    for (flaw, seed) in DETECTING_SEEDS {
+        let detection = detect_flaw(*flaw, [*seed]);
+        let expected = flaw.expected_violations();
         assert!(
             detection.is_some(),
             "{flaw:?} violates none of {expected:?} in seed {seed}"
@@ -57,11 +57,11 @@ fn every_flaw_is_detected() {
 
 #[test]
 fn seeds_cover_all_flaws_and_invariants() {
-    let covered: Vec<_> = SEEN.iter().map(|(flaw, _)| *flaw).collect();
+    let covered: Vec<_> = DETECTING_SEEDS.iter().map(|(flaw, _)| *flaw).collect();
     for flaw in Flaw::value_variants() {
         assert!(covered.contains(flaw), "{flaw:?}");
     }
-    let invariants: BTreeSet<_> = covered.iter().flat_map(|flaw| flaw.breaks()).collect();
+    let invariants: BTreeSet<_> = covered.iter().flat_map(|flaw| flaw.expected_violations()).collect();
     assert_eq!(
         invariants.into_iter().copied().collect::<Vec<_>>(),
         [
@@ -73,10 +73,10 @@ fn seeds_cover_all_flaws_and_invariants() {
 
 #[test]
 fn detecting_seeds_pass_without_their_flaw() {
-    for (flaw, seed) in SEEN {
+    for (flaw, seed) in DETECTING_SEEDS {
         let plan = Plan {
             flaw: None,
-            ..flawed(*seed, *flaw)
+            ..plan_with_flaw(*seed, *flaw)
         };
         assert_eq!(run(&plan, false).violation, None, "seed {seed}");
     }

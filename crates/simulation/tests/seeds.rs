@@ -3,14 +3,14 @@
 use std::thread;
 
 use hafleet_model::DocumentKind;
-use hafleet_simulation::plan::{Action, CALM, Last, Plan};
+use hafleet_simulation::plan::{Action, RECOVERY_PERIOD, LastNode, Plan};
 use hafleet_simulation::{explain, run, search};
 
 /// The number of seeds in a test run. `make simulate` runs more.
-const SEEDS: u64 = 250;
+const SEED_COUNT: u64 = 250;
 
 /// Seeds that once violated an invariant, each with a description of the bug.
-const KEPT: &[(u64, &str)] = &[
+const REGRESSION_SEEDS: &[(u64, &str)] = &[
     (
         3647,
         "a write that failed on a full disk was persisted anyway, and its revision lost its header \
@@ -79,8 +79,8 @@ const KEPT: &[(u64, &str)] = &[
 ];
 
 /// Runs `seed` and returns the explanation of its violation, if any.
-fn check(seed: u64) -> Option<String> {
-    let plan = Plan::of(seed);
+fn failure_report(seed: u64) -> Option<String> {
+    let plan = Plan::from_seed(seed);
     let violation = run(&plan, false).violation?;
     Some(explain(&plan, &violation))
 }
@@ -88,17 +88,17 @@ fn check(seed: u64) -> Option<String> {
 #[test]
 fn invariants_hold_under_random_faults() {
     let threads = thread::available_parallelism().unwrap().get();
-    let summary = search(SEEDS, threads, Plan::of, |_| {});
+    let summary = search(SEED_COUNT, threads, Plan::from_seed, |_| {});
     if let Some(explanation) = summary.explanation() {
         panic!("{explanation}");
     }
-    assert_eq!(summary.passed, SEEDS);
+    assert_eq!(summary.passed, SEED_COUNT);
 }
 
 #[test]
 fn regression_seeds_pass() {
-    for (seed, description) in KEPT {
-        if let Some(explanation) = check(*seed) {
+    for (seed, description) in REGRESSION_SEEDS {
+        if let Some(explanation) = failure_report(*seed) {
             panic!("regression ({description}):\n{explanation}");
         }
     }
@@ -108,7 +108,7 @@ fn regression_seeds_pass() {
 fn simulation_is_deterministic() {
     // Seed 63 uses the real store.
     for seed in [1, 17, 42, 63] {
-        let plan = Plan::of(seed);
+        let plan = Plan::from_seed(seed);
         let (first, second) = (run(&plan, true), run(&plan, true));
         assert_eq!(first, second, "seed {seed}");
         assert!(first.events > 500 && !first.trace.is_empty(), "seed {seed}");
@@ -123,10 +123,10 @@ fn simulation_is_deterministic() {
 #[test]
 fn joining_nodes_do_not_give_a_minority_a_quorum() {
     let (majority, joining) = (0b00110, 0b11000);
-    let partition = |from, to| Action::Cut {
+    let partition = |from, to| Action::Partition {
         from,
         to,
-        is_both_ways: true,
+        is_bidirectional: true,
     };
     let write = |node| Action::Write {
         node,
@@ -135,18 +135,18 @@ fn joining_nodes_do_not_give_a_minority_a_quorum() {
     };
     let plan = Plan {
         nodes: 5,
-        newcomer: None,
-        last: Last::Usual,
+        late_join_at: None,
+        last_node: LastNode::Founder,
         actions: vec![
             (0, partition(joining, !joining)),
-            (25_000, Action::Mend),
+            (25_000, Action::Heal),
             (25_000, partition(majority, !majority)),
             (45_000, write(1)),
             (46_000, write(0)),
         ],
-        calm_from: 50_000,
-        ends: 50_000 + CALM,
-        ..Plan::of(0)
+        faults_end_at: 50_000,
+        ends_at: 50_000 + RECOVERY_PERIOD,
+        ..Plan::from_seed(0)
     };
     let report = run(&plan, false);
     assert_eq!((report.violation, report.acknowledged), (None, (1, 1)));

@@ -4,22 +4,22 @@
 
 use std::sync::Arc;
 
-use hafleet_cluster::machines::{Change, Clock, Documents, KnownMember, Storage, blank_report};
+use hafleet_cluster::machines::{StoreChange, Clock, Documents, KnownMember, Storage, blank_report};
 use hafleet_cluster::{ConflictReason, Store, StoreError};
-use hafleet_model::{Digest, Document, DocumentKind, Header, NodeId, Revision, Stamp, Term};
-use hafleet_simulation::disk::{Blocks, MemoryStorage, Opened, Trouble};
+use hafleet_model::{Digest, Document, DocumentKind, Header, NodeId, Revision, RevisionId, Term};
+use hafleet_simulation::disk::{BlockDevice, MemoryStorage, DeviceHandle, DiskFaults};
 use hafleet_simulation::rng::Rng;
 
 const KIND: DocumentKind = DocumentKind::Spec;
 
-fn both() -> [Arc<dyn Storage>; 2] {
-    let device: Arc<Blocks> = Arc::default();
-    [Arc::new(MemoryStorage::default()), on(&device)]
+fn implementations() -> [Arc<dyn Storage>; 2] {
+    let device: Arc<BlockDevice> = Arc::default();
+    [Arc::new(MemoryStorage::default()), open_store(&device)]
 }
 
-fn on(device: &Arc<Blocks>) -> Arc<Store> {
+fn open_store(device: &Arc<BlockDevice>) -> Arc<Store> {
     let device = Arc::clone(device);
-    Store::open_on("blocks", move || Opened(Arc::clone(&device))).unwrap()
+    Store::open_on("blocks", move || DeviceHandle(Arc::clone(&device))).unwrap()
 }
 
 fn node(name: &str) -> NodeId {
@@ -29,7 +29,7 @@ fn node(name: &str) -> NodeId {
 fn document(term: u64, sequence: u64, body: &str) -> Document {
     let header = Header {
         kind: KIND,
-        stamp: Stamp {
+        stamp: RevisionId {
             revision: Revision::new(Term(term), sequence),
             digest: Digest::of(body.as_bytes()),
         },
@@ -45,7 +45,7 @@ fn document(term: u64, sequence: u64, body: &str) -> Document {
 
 #[test]
 fn terms_and_generations_are_monotonic() {
-    for storage in both() {
+    for storage in implementations() {
         assert_eq!(storage.raise_term(Term(7)).unwrap(), Term(7));
         assert_eq!(storage.raise_term(Term(3)).unwrap(), Term(7));
         assert_eq!(storage.highest_term().unwrap(), Term(7));
@@ -62,29 +62,29 @@ fn terms_and_generations_are_monotonic() {
 
 #[test]
 fn change_moves_revisions_between_history_and_conflicts() {
-    for storage in both() {
+    for storage in implementations() {
         let (first, second, fork) = (
             document(1, 1, "one"),
             document(1, 2, "two"),
             document(2, 2, "other"),
         );
         for document in [&first, &second] {
-            let change = Change {
+            let change = StoreChange {
                 put: Some(document.clone()),
-                ..Change::default()
+                ..StoreChange::default()
             };
-            storage.change(KIND, &change).unwrap();
+            storage.apply(KIND, &change).unwrap();
         }
-        let change = Change {
+        let change = StoreChange {
             put: Some(fork.clone()),
-            lost: vec![(second.stamp(), ConflictReason::Fork)],
+            lost: vec![(second.revision_id(), ConflictReason::Fork)],
             now_ms: 9,
-            ..Change::default()
+            ..StoreChange::default()
         };
-        storage.change(KIND, &change).unwrap();
+        storage.apply(KIND, &change).unwrap();
         let history = storage.history(KIND).unwrap();
         let revision_ids: Vec<_> = history.iter().map(|record| record.stamp).collect();
-        assert_eq!(revision_ids, [first.stamp(), fork.stamp()]);
+        assert_eq!(revision_ids, [first.revision_id(), fork.revision_id()]);
         let conflicts = storage.conflicts(KIND).unwrap();
         assert_eq!(conflicts.len(), 1);
         assert_eq!(conflicts[0].header, *second.header());
@@ -92,17 +92,17 @@ fn change_moves_revisions_between_history_and_conflicts() {
             (conflicts[0].reason, conflicts[0].found_at_ms),
             (ConflictReason::Fork, 9)
         );
-        let body = storage.body(KIND, second.stamp()).unwrap();
+        let body = storage.body(KIND, second.revision_id()).unwrap();
         assert_eq!(body.as_deref(), Some("two"));
 
         // A conflict that turns out to be an ancestor returns to the history. An ancestor that was never stored is
         // recorded by its ID only.
         let unknown = document(1, 3, "unseen");
-        let change = Change {
-            between: vec![second.stamp(), unknown.stamp()],
-            ..Change::default()
+        let change = StoreChange {
+            between: vec![second.revision_id(), unknown.revision_id()],
+            ..StoreChange::default()
         };
-        storage.change(KIND, &change).unwrap();
+        storage.apply(KIND, &change).unwrap();
         assert!(storage.conflicts(KIND).unwrap().is_empty());
         let history = storage.history(KIND).unwrap();
         let has_header: Vec<_> = history
@@ -111,30 +111,30 @@ fn change_moves_revisions_between_history_and_conflicts() {
             .collect();
         assert_eq!(has_header, [true, true, false, true]);
         // A revision that is already in the history keeps its header, because a failed change may have been persisted.
-        let repeated = Change {
-            between: vec![first.stamp()],
-            ..Change::default()
+        let repeated = StoreChange {
+            between: vec![first.revision_id()],
+            ..StoreChange::default()
         };
-        storage.change(KIND, &repeated).unwrap();
+        storage.apply(KIND, &repeated).unwrap();
         assert!(storage.history(KIND).unwrap()[0].header.is_some());
-        let change = Change {
-            lost: vec![(unknown.stamp(), ConflictReason::Fork)],
-            trimmed: vec![first.stamp()],
+        let change = StoreChange {
+            lost: vec![(unknown.revision_id(), ConflictReason::Fork)],
+            trimmed: vec![first.revision_id()],
             conflict: Some((document(1, 9, "x"), ConflictReason::Divergent)),
             conflict_limit: Some(0),
-            ..Change::default()
+            ..StoreChange::default()
         };
-        storage.change(KIND, &change).unwrap();
+        storage.apply(KIND, &change).unwrap();
         assert!(storage.conflicts(KIND).unwrap().is_empty(), "the limit is 0");
         assert_eq!(storage.history(KIND).unwrap().len(), 2);
-        assert_eq!(storage.body(KIND, first.stamp()).unwrap(), None);
+        assert_eq!(storage.body(KIND, first.revision_id()).unwrap(), None);
     }
 }
 
 #[test]
 fn term_is_promised_to_only_one_leader() {
     let leader = |name: &str| NodeId::new(name).unwrap();
-    for storage in both() {
+    for storage in implementations() {
         let promise = |term, name: &str| storage.promise(Term(term), &leader(name)).unwrap();
         assert_eq!(promise(3, "a"), Term(3));
         assert_eq!(promise(3, "a"), Term(3));
@@ -151,16 +151,16 @@ fn term_is_promised_to_only_one_leader() {
 
 #[test]
 fn members_are_stored_and_removed() {
-    for storage in both() {
+    for storage in implementations() {
         let report = blank_report(node("a"), 3, "192.0.2.1:7400".parse().unwrap());
         let member = KnownMember {
             report,
             last_seen_ms: 5,
         };
         let members = std::slice::from_ref(&member);
-        storage.remember_members(members, &[]).unwrap();
+        storage.update_members(members, &[]).unwrap();
         assert_eq!(storage.members().unwrap(), members);
-        storage.remember_members(&[], &["a".to_owned()]).unwrap();
+        storage.update_members(&[], &["a".to_owned()]).unwrap();
         assert!(storage.members().unwrap().is_empty());
     }
 }
@@ -170,14 +170,14 @@ fn interrupted_write_is_kept_or_lost() {
     for keeps_interrupted_write in [true, false] {
         let memory = MemoryStorage::default();
         memory.raise_term(Term(1)).unwrap();
-        memory.set_trouble(Trouble {
+        memory.set_faults(DiskFaults {
             power_fails_in: Some(1),
-            is_last_kept: keeps_interrupted_write,
+            keeps_interrupted_write,
             is_full: false,
         });
-        assert!(memory.raise_term(Term(2)).is_err() && memory.is_dead());
+        assert!(memory.raise_term(Term(2)).is_err() && memory.has_lost_power());
         assert!(memory.highest_term().is_err(), "reads fail without power");
-        memory.revive();
+        memory.restore_power();
         let expected = if keeps_interrupted_write { Term(2) } else { Term(1) };
         assert_eq!(memory.highest_term().unwrap(), expected);
     }
@@ -187,13 +187,13 @@ fn interrupted_write_is_kept_or_lost() {
 fn real_store_survives_power_failure_at_any_sync() {
     for seed in 0..40 {
         let mut rng = Rng::new(seed);
-        let device: Arc<Blocks> = Arc::default();
-        let store = on(&device);
+        let device: Arc<BlockDevice> = Arc::default();
+        let store = open_store(&device);
         store.begin_generation(&node("a"), 1).unwrap();
         let mut durable = Term(0);
-        device.set_trouble(Trouble {
+        device.set_faults(DiskFaults {
             power_fails_in: Some(rng.between(1, 12)),
-            is_last_kept: rng.happens(50),
+            keeps_interrupted_write: rng.chance(50),
             is_full: false,
         });
         let interrupted = (1..).map(Term).find(|term| {
@@ -202,8 +202,8 @@ fn real_store_survives_power_failure_at_any_sync() {
             raised.is_err()
         });
         drop(store);
-        device.revive(&mut rng);
-        let recovered = on(&device).highest_term().unwrap();
+        device.restore_power(&mut rng);
+        let recovered = open_store(&device).highest_term().unwrap();
         assert!(
             recovered == durable || Some(recovered) == interrupted,
             "seed {seed}: recovered term {recovered}, but {durable} was durable"
@@ -212,32 +212,32 @@ fn real_store_survives_power_failure_at_any_sync() {
 }
 
 /// Appends a revision after the newest one.
-fn append(documents: &Documents, body: &str) -> Result<Stamp, StoreError> {
+fn append(documents: &Documents, body: &str) -> Result<RevisionId, StoreError> {
     let appended = documents.append(KIND, |newest| {
         let sequence = newest.map_or(0, |newest| newest.revision.sequence) + 1;
         Ok::<_, StoreError>(document(1, sequence, body))
     });
-    appended.map(|document| document.stamp())
+    appended.map(|document| document.revision_id())
 }
 
 #[test]
 fn failed_but_persisted_write_is_not_overwritten() {
     let disk = Arc::new(MemoryStorage::default());
-    let clock = Clock::of_machine();
+    let clock = Clock::system();
     let documents = Documents::load(Arc::clone(&disk) as _, clock, 10, Arc::default()).unwrap();
     append(&documents, "one").unwrap();
-    disk.set_trouble(Trouble {
+    disk.set_faults(DiskFaults {
         power_fails_in: Some(1),
-        is_last_kept: true,
+        keeps_interrupted_write: true,
         is_full: false,
     });
     append(&documents, "two").unwrap_err();
-    disk.revive();
+    disk.restore_power();
     assert_eq!(append(&documents, "three").unwrap().revision.sequence, 3);
     let history = documents.history(KIND).unwrap();
     let bodies: Vec<_> = history
         .iter()
-        .map(|header| documents.stamped(KIND, header.stamp).unwrap().unwrap())
+        .map(|header| documents.revision_by_id(KIND, header.stamp).unwrap().unwrap())
         .map(|document| document.body().to_owned())
         .collect();
     assert_eq!(bodies, ["three", "two", "one"]);

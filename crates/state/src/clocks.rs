@@ -26,18 +26,18 @@ use tonic_health::pb::HealthCheckRequest;
 use tonic_health::pb::health_client::HealthClient;
 
 use crate::fleet::Fleet;
-use crate::reconcile::{Activation, Outcome, Pace, Reconcile, watch_for};
+use crate::reconcile::{Activation, Outcome, Schedule, Reconcile, watch_for};
 use crate::time::now_ms;
 
 /// The loop's schedule. Clocks drift slowly and are rarely set. The interval also bounds how much elapsed time of
 /// expiring entries is lost if the agent is killed.
-pub const PACE: Pace = Pace::every_ms(30_000).backoff_ms(1_000, 30_000);
+pub const SCHEDULE: Schedule = Schedule::every_ms(30_000).backoff_ms(1_000, 30_000);
 
 /// The maximum latency of a response that is still accurate enough to compare clocks.
-const ANSWER_TIMEOUT: Duration = Duration::from_secs(2);
+const RESPONSE_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// The delay before retrying a leader that did not respond, such as a newly elected one.
-const RETRY: Duration = Duration::from_secs(2);
+const RETRY_DELAY: Duration = Duration::from_secs(2);
 
 /// The resolution of the `Date` header. Changes in skew up to this size are noise.
 const RESOLUTION_S: u64 = 1;
@@ -48,7 +48,7 @@ pub struct ClockLoop {
     data_dir: PathBuf,
     view: watch::Receiver<Arc<View>>,
     /// The documents with expiring entries: the overrides and the blocklist.
-    written: [watch::Receiver<Option<Arc<Document>>>; 2],
+    expiring_documents: [watch::Receiver<Option<Arc<Document>>>; 2],
     /// The leader in the last round.
     leader: Option<NodeId>,
     published: Option<ClockOffset>,
@@ -59,7 +59,7 @@ impl ClockLoop {
     pub fn new(fleet: Fleet, data_dir: PathBuf) -> Self {
         Self {
             view: fleet.cluster.view(),
-            written: [DocumentKind::Overrides, DocumentKind::Blocks]
+            expiring_documents: [DocumentKind::Overrides, DocumentKind::Blocks]
                 .map(|kind| fleet.cluster.document(kind)),
             fleet,
             data_dir,
@@ -69,18 +69,18 @@ impl ClockLoop {
     }
 
     /// Returns how far this node's clock is ahead of `leader`'s, in milliseconds.
-    async fn ahead_of(&self, leader: &NodeId) -> Result<i64, String> {
+    async fn measure_skew(&self, leader: &NodeId) -> Result<i64, String> {
         if *leader == self.fleet.node {
             return Ok(0);
         }
         let channel = self.fleet.cluster.channel(leader);
         let channel = channel.map_err(|error| error.to_string())?;
-        let leader_ms = ask(channel).await?;
+        let leader_ms = query_time(channel).await?;
         Ok(now_ms().saturating_sub(leader_ms))
     }
 
     /// Persists the clocks of the documents with expiring entries.
-    fn note(&self) -> std::io::Result<()> {
+    fn save_clocks(&self) -> std::io::Result<()> {
         self.fleet.overrides.save_clock(&self.data_dir)?;
         self.fleet.blocks.save_clock(&self.data_dir)
     }
@@ -99,7 +99,7 @@ impl ClockLoop {
             tracing::warn!(%leader, ahead_s, "clock skew between this node and the leader");
         }
         self.published.clone_from(&offset);
-        self.fleet.cluster.report(|report| report.clock = offset);
+        self.fleet.cluster.update_report(|report| report.clock = offset);
     }
 }
 
@@ -108,7 +108,7 @@ impl Reconcile for ClockLoop {
 
     async fn changed(&mut self) {
         let leader_changed = |view: &Arc<View>| view.leadership.leader != self.leader;
-        let [overrides, blocks] = &mut self.written;
+        let [overrides, blocks] = &mut self.expiring_documents;
         tokio::select! {
             () = watch_for(&mut self.view, leader_changed) => {}
             Ok(()) = overrides.changed() => {}
@@ -118,41 +118,41 @@ impl Reconcile for ClockLoop {
     }
 
     async fn reconcile(&mut self, _: Activation) -> Outcome {
-        for document in &mut self.written {
+        for document in &mut self.expiring_documents {
             document.mark_unchanged();
         }
         self.leader
             .clone_from(&self.view.borrow_and_update().leadership.leader);
         let outcome = match self.leader.clone() {
-            Some(leader) => self.ahead_of(&leader).await.map(|ahead_ms| {
+            Some(leader) => self.measure_skew(&leader).await.map(|ahead_ms| {
                 let leader_ms = now_ms().saturating_sub(ahead_ms);
-                self.fleet.overrides.set_clock(leader_ms);
-                self.fleet.blocks.set_clock(leader_ms);
-                self.publish(ClockOffset::notable(leader, ahead_ms / 1_000));
+                self.fleet.overrides.sync_clock(leader_ms);
+                self.fleet.blocks.sync_clock(leader_ms);
+                self.publish(ClockOffset::if_significant(leader, ahead_ms / 1_000));
                 Outcome::Done
             }),
-            None => Ok(Outcome::Inert("no leader to compare clocks with")),
+            None => Ok(Outcome::Idle("no leader to compare clocks with")),
         };
-        if let Err(error) = self.note() {
+        if let Err(error) = self.save_clocks() {
             return Outcome::Failed(format!("cannot save the expiry clocks of overrides and blocks: {error}"));
         }
         outcome.unwrap_or_else(|reason| {
             tracing::debug!(reason, "cannot query the leader's clock");
-            Outcome::later(RETRY, "waiting for the leader's time")
+            Outcome::defer(RETRY_DELAY, "waiting for the leader's time")
         })
     }
 
-    async fn end(&mut self) {
-        if let Err(error) = self.note() {
+    async fn shutdown(&mut self) {
+        if let Err(error) = self.save_clocks() {
             tracing::warn!(%error, "cannot save the expiry clocks of overrides and blocks");
         }
     }
 }
 
 /// Returns the Unix time of the agent behind `channel`, in milliseconds but with a resolution of one second.
-async fn ask(channel: Channel) -> Result<i64, String> {
+async fn query_time(channel: Channel) -> Result<i64, String> {
     let mut request = Request::new(HealthCheckRequest::default());
-    request.set_timeout(ANSWER_TIMEOUT);
+    request.set_timeout(RESPONSE_TIMEOUT);
     let start = Instant::now();
     let response = HealthClient::new(channel).check(request).await;
     // Error responses also have a `Date` header.
@@ -163,7 +163,7 @@ async fn ask(channel: Channel) -> Result<i64, String> {
     let date = headers.get(header::DATE.as_str());
     let date = date.and_then(|date| date.to_str().ok());
     let date = date.ok_or_else(|| error_message.unwrap_or("the response has no Date header").to_owned())?;
-    if start.elapsed() > ANSWER_TIMEOUT {
+    if start.elapsed() > RESPONSE_TIMEOUT {
         return Err("the response was too slow to compare clocks".to_owned());
     }
     let date = DateTimeParser::new().parse_timestamp(date);
@@ -173,7 +173,7 @@ async fn ask(channel: Channel) -> Result<i64, String> {
 
 /// Sets the `Date` header. The HTTP server would add one too, but its cached value stays stale for a while after the
 /// clock is set back.
-pub fn dated<B>(mut response: http::Response<B>) -> http::Response<B> {
+pub fn with_date_header<B>(mut response: http::Response<B>) -> http::Response<B> {
     let date = DateTimePrinter::new().timestamp_to_rfc9110_string(&Timestamp::now());
     if let Some(date) = date.ok().and_then(|date| HeaderValue::from_str(&date).ok()) {
         response.headers_mut().insert(header::DATE, date);
@@ -185,7 +185,7 @@ pub fn dated<B>(mut response: http::Response<B>) -> http::Response<B> {
 /// is ahead.
 ///
 /// Nodes measure their offset from the leader, whose clock is the reference unless most nodes disagree with it.
-pub fn apart(view: &View) -> BTreeMap<NodeId, i64> {
+pub fn skews(view: &View) -> BTreeMap<NodeId, i64> {
     let Some(leader) = &view.leadership.leader else {
         return BTreeMap::new();
     };
@@ -195,16 +195,16 @@ pub fn apart(view: &View) -> BTreeMap<NodeId, i64> {
         (&member.report.id, offset.map_or(0, |offset| offset.ahead_s))
     });
     let offsets: Vec<_> = offsets.collect();
-    let reference = middle(offsets.iter().map(|(_, ahead_s)| *ahead_s).collect());
+    let reference = median(offsets.iter().map(|(_, ahead_s)| *ahead_s).collect());
     let apart = offsets
         .into_iter()
         .map(|(id, ahead_s)| (id.clone(), ahead_s.saturating_sub(reference)));
-    let apart = apart.filter(|(_, ahead_s)| ClockOffset::is_notable(*ahead_s));
+    let apart = apart.filter(|(_, ahead_s)| ClockOffset::is_significant(*ahead_s));
     apart.collect()
 }
 
 /// Returns the median. For an even count, returns the value closest to zero between the two middle values.
-fn middle(mut values: Vec<i64>) -> i64 {
+fn median(mut values: Vec<i64>) -> i64 {
     values.sort_unstable();
     let at = |index: usize| values.get(index).copied().unwrap_or_default();
     0.clamp(at(values.len().saturating_sub(1) / 2), at(values.len() / 2))
@@ -216,18 +216,18 @@ mod tests {
 
     #[test]
     fn leader_clock_is_the_reference_unless_most_disagree() {
-        assert_eq!(middle(vec![]), 0);
-        assert_eq!(middle(vec![0, 7_200]), 0);
-        assert_eq!(middle(vec![-7_200, 0]), 0);
-        assert_eq!(middle(vec![0, 7_200, 0]), 0);
-        assert_eq!(middle(vec![0, -7_200, -7_201]), -7_200);
-        assert_eq!(middle(vec![0, 9, 8, 0]), 0);
-        assert_eq!(middle(vec![0, 9, 8, 8]), 8);
+        assert_eq!(median(vec![]), 0);
+        assert_eq!(median(vec![0, 7_200]), 0);
+        assert_eq!(median(vec![-7_200, 0]), 0);
+        assert_eq!(median(vec![0, 7_200, 0]), 0);
+        assert_eq!(median(vec![0, -7_200, -7_201]), -7_200);
+        assert_eq!(median(vec![0, 9, 8, 0]), 0);
+        assert_eq!(median(vec![0, 9, 8, 8]), 8);
     }
 
     #[test]
     fn response_has_a_current_date_header() {
-        let response = dated(http::Response::new(()));
+        let response = with_date_header(http::Response::new(()));
         let date = response.headers()[header::DATE].to_str().unwrap().to_owned();
         let timestamp = DateTimeParser::new().parse_timestamp(&date).unwrap();
         assert!(now_ms() - timestamp.as_millisecond() < 10_000, "{date}");

@@ -4,21 +4,21 @@
 //! It still serves as a follower, because only the leader calls EC2.
 
 use hafleet_aws::EC2_DISABLED;
-use hafleet_aws::{ConnectEc2, DisabledEc2};
+use hafleet_aws::{Ec2Factory, DisabledEc2};
 use hafleet_model::Spec;
 use hafleet_model::spec::load_balancer::Instance;
-use hafleet_model::spec::{Finding, Findings, LoadedSpec, Source};
+use hafleet_model::spec::{Diagnostic, Diagnostics, LoadedSpec, Source};
 
 /// The optional integrations that are compiled into this binary.
 #[derive(Debug, Clone, Copy)]
 pub struct Features {
     /// The constructor of EC2 clients, if the binary has the `ec2` feature.
-    pub ec2: Option<ConnectEc2>,
+    pub ec2: Option<Ec2Factory>,
 }
 
 impl Features {
     /// Returns the constructor of EC2 clients. Without the feature, every call to such a client fails.
-    pub fn connect_ec2(self) -> ConnectEc2 {
+    pub fn connect_ec2(self) -> Ec2Factory {
         self.ec2.unwrap_or(DisabledEc2::connect)
     }
 
@@ -31,17 +31,17 @@ impl Features {
     ///
     /// # Errors
     /// Returns one diagnostic for each field that needs a missing integration.
-    pub fn check(self, loaded: &LoadedSpec) -> Result<(), Findings> {
+    pub fn check(self, loaded: &LoadedSpec) -> Result<(), Diagnostics> {
         if self.is_complete() {
             return Ok(());
         }
         let diagnostics: Vec<_> = ec2_fields(&loaded.spec)
             .into_iter()
-            .map(|path| loaded.locate(Finding::new(path, format!("needs EC2, but {EC2_DISABLED}"))))
+            .map(|path| loaded.locate(Diagnostic::new(path, format!("needs EC2, but {EC2_DISABLED}"))))
             .collect();
         match diagnostics.is_empty() {
             true => Ok(()),
-            false => Err(Findings(diagnostics)),
+            false => Err(Diagnostics(diagnostics)),
         }
     }
 }
@@ -61,7 +61,7 @@ fn ec2_fields(spec: &Spec) -> Vec<String> {
             paths.push(format!("addresses[{index}].elastic_ip"));
         }
     }
-    let is_ec2_id = |name: &String| matches!(Instance::read(name), Some(Instance::Ec2(_)));
+    let is_ec2_id = |name: &String| matches!(Instance::parse(name), Some(Instance::Ec2(_)));
     for (index, balancer) in spec.load_balancers.iter().enumerate() {
         if balancer.instances.iter().any(is_ec2_id) {
             paths.push(format!("load_balancers[{index}].instances"));
@@ -98,7 +98,7 @@ load_balancers:
 ",
         )
         .unwrap();
-        let Findings(diagnostics) = WITHOUT_EC2.check(&loaded).unwrap_err();
+        let Diagnostics(diagnostics) = WITHOUT_EC2.check(&loaded).unwrap_err();
         let locations: Vec<_> = diagnostics
             .iter()
             .map(|diagnostic| (diagnostic.path.as_str(), diagnostic.line))

@@ -5,11 +5,11 @@ use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
 use hafleet_cluster::{Cluster, ClusterConfig, Expect, Store, Timing, WriteRequest};
-use hafleet_identity::{Authority, Credentials, IdentityFiles, Incoming, IssueRequest};
-use hafleet_model::{Document, DocumentKind, FleetName, NodeId, Texts};
+use hafleet_identity::{RootCa, Credentials, IdentityFiles, Incoming, IssueRequest};
+use hafleet_model::{Document, DocumentKind, FleetName, NodeId, Attachments};
 use tokio::net::TcpListener;
 
-const DEADLINE: Duration = Duration::from_secs(20);
+const ELECTION_TIMEOUT: Duration = Duration::from_secs(20);
 
 /// Starts the node `n1` of the fleet `test`, and waits until it leads.
 pub(crate) async fn start_cluster(directory: &Path) -> Cluster {
@@ -17,7 +17,7 @@ pub(crate) async fn start_cluster(directory: &Path) -> Cluster {
     let (fleet, id) = (FleetName::new("test").unwrap(), NodeId::new("n1").unwrap());
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let address = listener.local_addr().unwrap();
-    let root_ca = Authority::create(fleet.clone()).unwrap();
+    let root_ca = RootCa::create(fleet.clone()).unwrap();
     let request = IssueRequest::node(id.clone(), vec![address.ip()]);
     let issued = root_ca.issue(&request).unwrap();
     let pem = [
@@ -43,7 +43,7 @@ pub(crate) async fn start_cluster(directory: &Path) -> Cluster {
     );
     let mut view = cluster.view();
     let elected = view.wait_for(|view| view.leadership.is_leader());
-    tokio::time::timeout(DEADLINE, elected)
+    tokio::time::timeout(ELECTION_TIMEOUT, elected)
         .await
         .unwrap()
         .unwrap();
@@ -59,7 +59,7 @@ pub(crate) async fn write(cluster: &Cluster, kind: DocumentKind, body: &str) -> 
         author: "test".into(),
         comment: String::new(),
         force: false,
-        texts: Texts::default(),
+        texts: Attachments::default(),
     };
     cluster.write(request).await.unwrap();
     let document = cluster.document(kind).borrow().clone();

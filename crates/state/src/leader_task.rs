@@ -17,7 +17,7 @@ pub trait LeaderTask: Send {
     /// The task's name in logs and metrics.
     const NAME: &'static str;
     /// How long to defer a round while a peer has a newer spec, or `None` if the task can safely use an outdated spec.
-    const CATCH_UP: Option<Duration> = Some(Duration::from_millis(200));
+    const CATCH_UP_DELAY: Option<Duration> = Some(Duration::from_millis(200));
 
     /// Resolves when an input other than leadership has changed. Must be cancel-safe.
     fn changed(&mut self) -> impl Future<Output = ()> + Send;
@@ -26,7 +26,7 @@ pub trait LeaderTask: Send {
     fn observe(&mut self, view: &View);
 
     /// Returns the reason why the task must step down although this node leads.
-    fn obstacle(&self, _view: &View) -> Option<&'static str> {
+    fn step_down_reason(&self, _view: &View) -> Option<&'static str> {
         None
     }
 
@@ -61,7 +61,7 @@ impl<T: LeaderTask> LeaderLoop<T> {
         let revisions = view
             .live()
             .filter_map(|member| member.report.held.get(&DocumentKind::Spec));
-        revisions.max().copied() > self.specs.document().map(|local| local.stamp())
+        revisions.max().copied() > self.specs.document().map(|local| local.revision_id())
     }
 }
 
@@ -71,37 +71,37 @@ impl<T: LeaderTask> Reconcile for LeaderLoop<T> {
     async fn changed(&mut self) {
         let term = self.term;
         tokio::select! {
-            () = watch_for(&mut self.view, |view| term_led(view) != term) => {}
+            () = watch_for(&mut self.view, |view| leader_term(view) != term) => {}
             () = self.task.changed() => {}
         }
     }
 
     async fn reconcile(&mut self, _: Activation) -> Outcome {
         let view = Arc::clone(&self.view.borrow());
-        self.term = term_led(&view);
+        self.term = leader_term(&view);
         self.task.observe(&view);
         let term = self.term.ok_or("this node is not the leader");
-        let term = term.and_then(|term| self.task.obstacle(&view).map_or(Ok(term), Err));
-        match (term, T::CATCH_UP) {
+        let term = term.and_then(|term| self.task.step_down_reason(&view).map_or(Ok(term), Err));
+        match (term, T::CATCH_UP_DELAY) {
             (Err(reason), _) => {
                 self.task.step_down();
-                Outcome::Inert(reason)
+                Outcome::Idle(reason)
             }
             // With an outdated spec, the task would remove what the newer one has added.
             (Ok(_), Some(delay)) if self.is_behind(&view) => {
-                Outcome::later(delay, "waiting for a newer spec from another node")
+                Outcome::defer(delay, "waiting for a newer spec from another node")
             }
             (Ok(term), _) => self.task.lead(term, &view).await,
         }
     }
 
-    async fn end(&mut self) {
+    async fn shutdown(&mut self) {
         self.task.step_down();
     }
 }
 
 /// Returns the current term if this node is the leader.
-pub fn term_led(view: &View) -> Option<Term> {
+pub fn leader_term(view: &View) -> Option<Term> {
     match view.leadership.role {
         Role::Leader(term) => Some(term),
         Role::Follower(..) | Role::Settling { .. } | Role::Unfit { .. } => None,

@@ -7,7 +7,7 @@
 //! - [`Reconcile`] is a control loop, and [`LeaderTask`] is a control loop that is active only on the leader.
 //! - [`Peer`] is a client for other agents, and [`Permits`] limits the concurrency of expensive requests.
 //! - [`Vault`] and [`sealing`] encrypt the fleet's secrets.
-//! - [`clocks`] measures clock skew, and [`Traces`] records the timing of each spec change.
+//! - [`clock_offsets`] measures clock skew, and [`Traces`] records the timing of each spec change.
 #![cfg_attr(
     test,
     allow(
@@ -33,24 +33,24 @@ mod write_result;
 
 pub use clocks::ClockLoop;
 pub use documents::blocks::BlocksCache;
-pub use documents::endpoints::{Earlier, EndpointsCache, Found};
-pub use documents::endpoints_diff::{is_same, without};
+pub use documents::endpoints::{PreviousEndpoints, EndpointsCache, EndpointsRevision};
+pub use documents::endpoints_diff::{endpoints_equivalent, revert_services_missing_certs};
 pub use documents::overrides::{OverridesCache, OverridesUpdate, removed_nodes};
-pub use documents::secrets::{Sealed, SecretStore};
+pub use documents::secrets::{SealedSecrets, SecretStore};
 pub use documents::spec::SpecCache;
 pub use documents::timed::Timed;
 pub use features::Features;
 pub use fleet::{Fleet, store_failure};
-pub use leader_task::{LeaderLoop, LeaderTask, term_led};
-pub use peers::{NoPart, Peer, Unanswered};
-pub use permits::{Permit, Permits, within_deadline};
-pub use reconcile::{Activation, Outcome, Pace, Reconcile, watch_for};
+pub use leader_task::{LeaderLoop, LeaderTask, leader_term};
+pub use peers::{PartError, Peer, PeerCallError};
+pub use permits::{Permit, Permits, parse_with_timeout};
+pub use reconcile::{Activation, Outcome, Schedule, Reconcile, watch_for};
 pub use replicated::{Author, Content, Draft, Replicated, UpdateError};
 pub use sealing::SealingLoop;
 pub use time::{now_ms, wait_until};
-pub use traces::{TraceId, Traced, Traces, begun};
+pub use traces::{TraceId, TraceRecord, Traces, step_start_time};
 pub use vault::{KeyChoice, SealedBody, Vault, VaultError};
-pub use write_result::{Written, describe_role, majority, unwritten};
+pub use write_result::{WriteResult, describe_role, quorum_size, write_failure};
 
 #[cfg(test)]
 mod fixture;

@@ -9,15 +9,15 @@ use std::time::Duration;
 
 use hafleet_api::{Failure, access};
 use hafleet_identity::{Caller, Identity};
-use hafleet_model::spec::Standing;
+use hafleet_model::spec::SpecPermission;
 use parking_lot::Mutex;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tokio::time::timeout;
 
 /// The maximum wait for a permit.
-const WAIT: Duration = Duration::from_secs(5);
+const ACQUIRE_TIMEOUT: Duration = Duration::from_secs(5);
 /// The time limit for parsing a proposed spec. The largest valid one takes a few seconds.
-const PARSE_DEADLINE: Duration = Duration::from_secs(25);
+const PARSE_TIMEOUT: Duration = Duration::from_secs(25);
 /// The maximum number of queued requests per caller. Each one holds its payload in memory.
 const MAX_WAITING: usize = 64;
 /// The number of tracked callers above which idle ones are evicted.
@@ -28,8 +28,8 @@ const MAX_CALLERS: usize = 1_000;
 pub struct Permits {
     /// A plural noun for the work, used in error messages.
     work: &'static str,
-    all: Arc<Semaphore>,
-    own: Arc<Mutex<HashMap<Identity, Arc<Semaphore>>>>,
+    global: Arc<Semaphore>,
+    per_caller: Arc<Mutex<HashMap<Identity, Arc<Semaphore>>>>,
 }
 
 /// Permission to run one request. It is released when the last clone is dropped.
@@ -46,7 +46,7 @@ pub struct Permit {
     clippy::disallowed_methods,
     reason = "a spec is limited in size, and parsing it takes linear time"
 )]
-pub async fn within_deadline<T: Send + 'static>(
+pub async fn parse_with_timeout<T: Send + 'static>(
     permit: Option<Permit>,
     parse: impl FnOnce() -> T + Send + 'static,
 ) -> Result<T, Failure> {
@@ -54,10 +54,10 @@ pub async fn within_deadline<T: Send + 'static>(
         let _permit = permit;
         parse()
     });
-    let parsed = timeout(PARSE_DEADLINE, parsing).await.map_err(|_| {
+    let parsed = timeout(PARSE_TIMEOUT, parsing).await.map_err(|_| {
         Failure::TimedOut(format!(
             "parsing the spec took longer than the limit of {} s, and nothing was changed; make it smaller, or retry when the node is less busy",
-            PARSE_DEADLINE.as_secs()
+            PARSE_TIMEOUT.as_secs()
         ))
     })?;
     parsed.map_err(|error| Failure::Internal(error.to_string()))
@@ -68,8 +68,8 @@ impl Permits {
     pub fn new(count: usize, work: &'static str) -> Self {
         Self {
             work,
-            all: Arc::new(Semaphore::new(count)),
-            own: Arc::default(),
+            global: Arc::new(Semaphore::new(count)),
+            per_caller: Arc::default(),
         }
     }
 
@@ -77,8 +77,8 @@ impl Permits {
     ///
     /// # Errors
     /// Returns [`Failure::Busy`] after [`ACQUIRE_TIMEOUT`], or if the caller already has too many queued requests.
-    pub async fn take(&self, caller: &Identity) -> Result<Permit, Failure> {
-        let per_caller = self.of(caller);
+    pub async fn acquire(&self, caller: &Identity) -> Result<Permit, Failure> {
+        let per_caller = self.semaphore_for(caller);
         let busy = || {
             Failure::Busy(format!(
                 "this node is busy with other {}, so the request was not started; try again in a moment",
@@ -88,7 +88,7 @@ impl Permits {
         if Arc::strong_count(&per_caller) > MAX_WAITING {
             return Err(busy());
         }
-        let global = Arc::clone(&self.all);
+        let global = Arc::clone(&self.global);
         // Acquire the per-caller permit first, so that a burst from one caller does not fill the global queue.
         let acquire_both = async {
             let per_caller = per_caller.acquire_owned().await.ok()?;
@@ -97,20 +97,20 @@ impl Permits {
                 _permits: Arc::new([per_caller, global]),
             })
         };
-        let permit = timeout(WAIT, acquire_both).await.ok().flatten();
+        let permit = timeout(ACQUIRE_TIMEOUT, acquire_both).await.ok().flatten();
         permit.ok_or_else(busy)
     }
 
     /// Returns a permit to validate a spec for `caller`. A caller who may apply specs needs none.
-    pub async fn for_check(&self, caller: &Caller) -> Result<Option<Permit>, Failure> {
-        match access::standing(caller) {
-            Standing::MayApply => Ok(None),
-            Standing::MayLook => self.take(&caller.identity).await.map(Some),
+    pub async fn acquire_for_validation(&self, caller: &Caller) -> Result<Option<Permit>, Failure> {
+        match access::spec_permission(caller) {
+            SpecPermission::Apply => Ok(None),
+            SpecPermission::Preview => self.acquire(&caller.identity).await.map(Some),
         }
     }
 
-    fn of(&self, caller: &Identity) -> Arc<Semaphore> {
-        let mut semaphores = self.own.lock();
+    fn semaphore_for(&self, caller: &Identity) -> Arc<Semaphore> {
+        let mut semaphores = self.per_caller.lock();
         if semaphores.len() > MAX_CALLERS {
             semaphores.retain(|_, semaphore| Arc::strong_count(semaphore) > 1);
         }
@@ -121,7 +121,7 @@ impl Permits {
 
 #[cfg(test)]
 mod tests {
-    use hafleet_identity::{PersonName, Principal, Role};
+    use hafleet_identity::{UserName, Principal, Role};
     use hafleet_model::FleetName;
 
     use super::*;
@@ -129,8 +129,8 @@ mod tests {
     fn viewer(name: &str) -> Identity {
         Identity {
             fleet: FleetName::new("shop").unwrap(),
-            principal: Principal::Person {
-                name: PersonName::new(name).unwrap(),
+            principal: Principal::User {
+                name: UserName::new(name).unwrap(),
                 role: Role::Viewer,
             },
         }
@@ -139,16 +139,16 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn acquire_times_out_and_can_be_retried() {
         let permits = Permits::new(1, "checks");
-        let first = permits.take(&viewer("ada")).await.unwrap();
+        let first = permits.acquire(&viewer("ada")).await.unwrap();
         let bob = viewer("bob");
-        let error = permits.take(&bob).await.err().unwrap();
+        let error = permits.acquire(&bob).await.err().unwrap();
         let message = error.to_string();
         assert!(
             message.contains("other checks") && message.contains("try again"),
             "{message}"
         );
-        let (second, ()) = tokio::join!(permits.take(&bob), async {
-            tokio::time::sleep(WAIT / 2).await;
+        let (second, ()) = tokio::join!(permits.acquire(&bob), async {
+            tokio::time::sleep(ACQUIRE_TIMEOUT / 2).await;
             drop(first);
         });
         assert!(second.is_ok());
@@ -157,28 +157,28 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn timed_out_parse_keeps_its_permit() {
         let permits = Permits::new(2, "checks");
-        let permit = permits.take(&viewer("ada")).await.unwrap();
+        let permit = permits.acquire(&viewer("ada")).await.unwrap();
         let (finish, finished) = std::sync::mpsc::channel::<()>();
-        let parse = within_deadline(Some(permit), move || finished.recv());
+        let parse = parse_with_timeout(Some(permit), move || finished.recv());
         // The paused clock does not auto-advance while a blocking task runs.
-        let (result, ()) = tokio::join!(biased; parse, tokio::time::advance(PARSE_DEADLINE));
+        let (result, ()) = tokio::join!(biased; parse, tokio::time::advance(PARSE_TIMEOUT));
         assert!(result.unwrap_err().to_string().contains("limit of 25 s"));
-        assert_eq!(permits.of(&viewer("ada")).available_permits(), 0);
+        assert_eq!(permits.semaphore_for(&viewer("ada")).available_permits(), 0);
         drop(finish);
-        assert!(permits.take(&viewer("ada")).await.is_ok());
+        assert!(permits.acquire(&viewer("ada")).await.is_ok());
     }
 
     #[tokio::test(start_paused = true)]
     async fn burst_from_one_caller_does_not_delay_others() {
         let permits = Permits::new(2, "checks");
         let (ada, bob) = (viewer("ada"), viewer("bob"));
-        let _running = permits.take(&ada).await.unwrap();
-        let burst: Vec<_> = (0..2 * MAX_WAITING).map(|_| permits.take(&ada)).collect();
+        let _running = permits.acquire(&ada).await.unwrap();
+        let burst: Vec<_> = (0..2 * MAX_WAITING).map(|_| permits.acquire(&ada)).collect();
         let burst = futures_util::future::join_all(burst);
         let (burst, bob_served_immediately) = tokio::join!(burst, async {
-            tokio::time::sleep(WAIT / 2).await;
+            tokio::time::sleep(ACQUIRE_TIMEOUT / 2).await;
             let start = tokio::time::Instant::now();
-            let permit = permits.take(&bob).await;
+            let permit = permits.acquire(&bob).await;
             permit.is_ok() && start.elapsed().is_zero()
         });
         assert!(bob_served_immediately);

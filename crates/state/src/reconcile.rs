@@ -30,7 +30,7 @@ pub enum Activation {
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Outcome {
     /// The loop has nothing to do, for the given reason.
-    Inert(&'static str),
+    Idle(&'static str),
     /// Actual state matches desired state.
     Done,
     /// Work remains but must wait. The next round runs at `until`, or earlier if an input changes.
@@ -44,7 +44,7 @@ pub enum Outcome {
 
 impl Outcome {
     /// Returns an outcome that defers the next round by `delay`.
-    pub fn later(delay: Duration, reason: &'static str) -> Self {
+    pub fn defer(delay: Duration, reason: &'static str) -> Self {
         let until = Instant::now() + delay;
         Self::Deferred { until, reason }
     }
@@ -53,7 +53,7 @@ impl Outcome {
 impl fmt::Display for Outcome {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
-            Self::Inert(reason) => write!(f, "nothing to do: {reason}"),
+            Self::Idle(reason) => write!(f, "nothing to do: {reason}"),
             Self::Done => f.write_str("done"),
             Self::Deferred { reason, .. } => write!(f, "deferred: {reason}"),
             Self::Failed(reason) => write!(f, "failed: {reason}"),
@@ -78,7 +78,7 @@ pub trait Reconcile: Send {
     fn reconcile(&mut self, activation: Activation) -> impl Future<Output = Outcome> + Send;
 
     /// Cleans up after the last round.
-    fn end(&mut self) -> impl Future<Output = ()> + Send {
+    fn shutdown(&mut self) -> impl Future<Output = ()> + Send {
         async {}
     }
 }
@@ -92,52 +92,52 @@ pub async fn watch_for<T>(receiver: &mut watch::Receiver<T>, predicate: impl FnM
 
 /// The timing of rounds that no change triggers.
 #[derive(Debug, Clone, Copy)]
-pub struct Pace {
+pub struct Schedule {
     /// The interval after a successful round.
     pub interval: Duration,
     /// The delay after the first failure, which doubles with each consecutive failure.
-    pub first_pause: Duration,
-    pub longest_pause: Duration,
+    pub initial_backoff: Duration,
+    pub max_backoff: Duration,
 }
 
-impl Pace {
+impl Schedule {
     /// Returns a schedule with this interval, which is also the delay after a failure.
     pub const fn every_ms(interval: u64) -> Self {
         let interval = Duration::from_millis(interval);
         Self {
             interval,
-            first_pause: interval,
-            longest_pause: interval,
+            initial_backoff: interval,
+            max_backoff: interval,
         }
     }
 
     /// Sets the delay after a failure, which doubles from `initial` up to `max`.
     pub const fn backoff_ms(mut self, initial: u64, max: u64) -> Self {
-        self.first_pause = Duration::from_millis(initial);
-        self.longest_pause = Duration::from_millis(max);
+        self.initial_backoff = Duration::from_millis(initial);
+        self.max_backoff = Duration::from_millis(max);
         self
     }
 }
 
 /// The round counters of one control loop, exported as metrics.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
-pub struct Rounds {
+pub struct RoundCounts {
     /// Rounds that did not fail.
     pub done: u64,
     /// Rounds that ended with [`Outcome::Failed`].
     pub failed: u64,
 }
 
-static ROUNDS: Mutex<BTreeMap<&str, Rounds>> = Mutex::new(BTreeMap::new());
+static ROUNDS: Mutex<BTreeMap<&str, RoundCounts>> = Mutex::new(BTreeMap::new());
 
 /// Returns the round counters of all loops by name, since the process started.
-pub fn rounds() -> BTreeMap<&'static str, Rounds> {
+pub fn round_counts() -> BTreeMap<&'static str, RoundCounts> {
     ROUNDS.lock().clone()
 }
 
 /// Runs `reconciler` until `stop` is cancelled.
-pub async fn run<R: Reconcile>(mut reconciler: R, schedule: Pace, stop: CancellationToken) {
-    let mut backoff = Backoff::new(schedule.first_pause, schedule.longest_pause);
+pub async fn run<R: Reconcile>(mut reconciler: R, schedule: Schedule, stop: CancellationToken) {
+    let mut backoff = Backoff::new(schedule.initial_backoff, schedule.max_backoff);
     let mut activation = Activation::Start;
     let mut last_outcome = None;
     loop {
@@ -152,11 +152,11 @@ pub async fn run<R: Reconcile>(mut reconciler: R, schedule: Pace, stop: Cancella
             backoff.reset();
         }
         let (wake_at, next) = match &outcome {
-            Outcome::Inert(_) | Outcome::Done => {
+            Outcome::Idle(_) | Outcome::Done => {
                 (Instant::now() + schedule.interval, Activation::Timer)
             }
             Outcome::Deferred { until, .. } => (*until, Activation::Retry),
-            Outcome::Failed(_) => (Instant::now() + backoff.failed(), Activation::Retry),
+            Outcome::Failed(_) => (Instant::now() + backoff.next_delay(), Activation::Retry),
         };
         last_outcome = Some(outcome);
         activation = tokio::select! {
@@ -168,7 +168,7 @@ pub async fn run<R: Reconcile>(mut reconciler: R, schedule: Pace, stop: Cancella
             backoff.reset();
         }
     }
-    reconciler.end().await;
+    reconciler.shutdown().await;
 }
 
 fn log_change(name: &str, outcome: &Outcome, last: Option<&Outcome>) {
@@ -178,7 +178,7 @@ fn log_change(name: &str, outcome: &Outcome, last: Option<&Outcome>) {
     match outcome {
         Outcome::Failed(reason) => tracing::error!(reconcile = name, reason, "failed"),
         Outcome::Deferred { reason, .. } => tracing::debug!(reconcile = name, reason, "deferred"),
-        Outcome::Inert(_) | Outcome::Done => tracing::info!(reconcile = name, "{outcome}"),
+        Outcome::Idle(_) | Outcome::Done => tracing::info!(reconcile = name, "{outcome}"),
     }
 }
 
@@ -189,13 +189,13 @@ mod tests {
     use std::sync::Arc;
     use tokio::sync::{Notify, mpsc};
 
-    struct Scripted {
+    struct ScriptedLoop {
         outcomes: VecDeque<Outcome>,
         change: Arc<Notify>,
-        seen: mpsc::UnboundedSender<(Activation, Instant)>,
+        rounds: mpsc::UnboundedSender<(Activation, Instant)>,
     }
 
-    impl Reconcile for Scripted {
+    impl Reconcile for ScriptedLoop {
         const NAME: &'static str = "scripted";
 
         async fn changed(&mut self) {
@@ -203,14 +203,14 @@ mod tests {
         }
 
         async fn reconcile(&mut self, activation: Activation) -> Outcome {
-            self.seen.send((activation, Instant::now())).unwrap();
+            self.rounds.send((activation, Instant::now())).unwrap();
             self.outcomes.pop_front().unwrap_or(Outcome::Done)
         }
     }
 
-    const PACE: Pace = Pace::every_ms(1_000).backoff_ms(5_000, 12_000);
+    const SCHEDULE: Schedule = Schedule::every_ms(1_000).backoff_ms(5_000, 12_000);
 
-    fn begin(
+    fn spawn_loop(
         outcomes: Vec<Outcome>,
     ) -> (
         mpsc::UnboundedReceiver<(Activation, Instant)>,
@@ -219,18 +219,18 @@ mod tests {
     ) {
         let (sender, rounds) = mpsc::unbounded_channel();
         let (change, stop) = (Arc::new(Notify::new()), CancellationToken::new());
-        let reconciler = Scripted {
+        let reconciler = ScriptedLoop {
             outcomes: outcomes.into(),
             change: Arc::clone(&change),
-            seen: sender,
+            rounds: sender,
         };
-        tokio::spawn(run(reconciler, PACE, stop.clone()));
+        tokio::spawn(run(reconciler, SCHEDULE, stop.clone()));
         (rounds, change, stop)
     }
 
     #[tokio::test(start_paused = true)]
     async fn successful_rounds_follow_the_timer() {
-        let (mut rounds, _change, stop) = begin(vec![Outcome::Done, Outcome::Inert("no spec")]);
+        let (mut rounds, _change, stop) = spawn_loop(vec![Outcome::Done, Outcome::Idle("no spec")]);
         let start = rounds.recv().await.unwrap();
         assert_eq!(start.0, Activation::Start);
         for _ in 0..3 {
@@ -243,7 +243,7 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn failures_back_off_exponentially_up_to_the_maximum() {
         let failed = || Outcome::Failed("no".into());
-        let (mut rounds, _change, _stop) = begin(vec![failed(), failed(), failed(), failed()]);
+        let (mut rounds, _change, _stop) = spawn_loop(vec![failed(), failed(), failed(), failed()]);
         let mut last = rounds.recv().await.unwrap().1;
         for delay in [5, 10, 12, 12] {
             let (activation, at) = rounds.recv().await.unwrap();
@@ -263,7 +263,7 @@ mod tests {
             until,
             reason: "too soon",
         };
-        let (mut rounds, change, _stop) = begin(vec![deferred(), deferred()]);
+        let (mut rounds, change, _stop) = spawn_loop(vec![deferred(), deferred()]);
         let start = rounds.recv().await.unwrap().1;
         change.notify_one();
         assert_eq!(rounds.recv().await.unwrap(), (Activation::Change, start));
@@ -274,7 +274,7 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn change_interrupts_and_resets_the_backoff() {
         let failed = || Outcome::Failed("no".into());
-        let (mut rounds, change, _stop) = begin(vec![failed(), failed()]);
+        let (mut rounds, change, _stop) = spawn_loop(vec![failed(), failed()]);
         let start = rounds.recv().await.unwrap().1;
         change.notify_one();
         let (activation, at) = rounds.recv().await.unwrap();

@@ -3,22 +3,22 @@
 use std::sync::Arc;
 
 use hafleet_api::Failure;
-use hafleet_api::call::Intent;
-use hafleet_cluster::{Cluster, Expect, WriteError, WriteRequest, Written};
+use hafleet_api::call::WriteIntent;
+use hafleet_cluster::{Cluster, Expect, WriteError, WriteRequest, WriteReceipt};
 use hafleet_model::Document;
-use hafleet_model::{BodyError, DocumentKind, Stamp, Texts, with_causes};
+use hafleet_model::{BodyError, DocumentKind, RevisionId, Attachments, with_causes};
 use parking_lot::{MappedMutexGuard, Mutex, MutexGuard};
 
-use crate::write_result::unwritten;
+use crate::write_result::write_failure;
 
 /// The parsed form of one kind of document.
 pub trait Content: Clone + Default {
     /// The kind of document that holds this content.
     const KIND: DocumentKind;
     /// The error message for an update whose attempts all conflicted with concurrent writes.
-    const CONTENDED: &'static str;
+    const CONTENTION_MESSAGE: &'static str;
     /// The maximum number of compare-and-swap attempts per update.
-    const ATTEMPTS: u32 = 10;
+    const MAX_ATTEMPTS: u32 = 10;
 
     /// Loads a new revision. If the revision is unreadable, the previous content must be kept.
     fn load(&mut self, document: &Document, cluster: &Cluster);
@@ -29,7 +29,7 @@ pub trait Content: Clone + Default {
 pub struct Replicated<T> {
     pub(crate) cluster: Cluster,
     /// The newest revision that was loaded, and the newest readable content.
-    cache: Arc<Mutex<(Option<Stamp>, T)>>,
+    cache: Arc<Mutex<(Option<RevisionId>, T)>>,
     lock: Arc<tokio::sync::Mutex<()>>,
 }
 
@@ -49,7 +49,7 @@ impl<'a> Author<'a> {
     }
 
     /// Returns the author of a caller's request.
-    pub fn of(intent: &'a Intent) -> Self {
+    pub fn from_intent(intent: &'a WriteIntent) -> Self {
         let (name, force) = (intent.author.as_str(), intent.force);
         Self { name, force }
     }
@@ -59,13 +59,13 @@ impl<'a> Author<'a> {
 pub struct Draft {
     body: Arc<str>,
     comment: String,
-    pub(crate) texts: Texts,
+    pub(crate) texts: Attachments,
 }
 
 impl Draft {
     /// Returns a draft without files.
     pub fn new(body: impl Into<Arc<str>>, comment: String) -> Self {
-        let (body, texts) = (body.into(), Texts::default());
+        let (body, texts) = (body.into(), Attachments::default());
         Self {
             body,
             comment,
@@ -92,7 +92,7 @@ impl From<UpdateError> for Failure {
     fn from(error: UpdateError) -> Self {
         let message = with_causes(&error);
         match error {
-            UpdateError::Write(error) => unwritten(error),
+            UpdateError::Write(error) => write_failure(error),
             UpdateError::Contended(_) => Self::TimedOut(message),
             UpdateError::Document(BodyError::TooMany { kind, .. }) => {
                 Self::invalid(kind.as_str(), message)
@@ -125,7 +125,7 @@ impl<T: Content> Replicated<T> {
     pub(crate) fn cached(&self) -> MappedMutexGuard<'_, T> {
         let mut cache = self.cache.lock();
         let document = self.document();
-        let newest = document.as_ref().map(|document| document.stamp());
+        let newest = document.as_ref().map(|document| document.revision_id());
         if std::mem::replace(&mut cache.0, newest) != newest {
             match document {
                 Some(document) => cache.1.load(&document, &self.cluster),
@@ -149,12 +149,12 @@ impl<T: Content> Replicated<T> {
         &self,
         author: Author<'_>,
         mut change: impl FnMut(Option<Arc<Document>>) -> F,
-    ) -> Result<Option<Written>, E>
+    ) -> Result<Option<WriteReceipt>, E>
     where
         E: From<UpdateError>,
         F: Future<Output = Result<Option<Draft>, E>>,
     {
-        for _ in 0..T::ATTEMPTS {
+        for _ in 0..T::MAX_ATTEMPTS {
             let current = self.document();
             let revision = current.as_ref().map(|current| current.revision());
             let Some(draft) = change(current).await? else {
@@ -171,11 +171,11 @@ impl<T: Content> Replicated<T> {
             };
             match self.cluster.write(request).await {
                 Ok(written) => return Ok(Some(written)),
-                Err(WriteError::Unexpected { .. }) => {}
+                Err(WriteError::PreconditionFailed { .. }) => {}
                 Err(error) => return Err(UpdateError::Write(error).into()),
             }
         }
-        Err(UpdateError::Contended(T::CONTENDED).into())
+        Err(UpdateError::Contended(T::CONTENTION_MESSAGE).into())
     }
 }
 
@@ -189,8 +189,8 @@ mod tests {
 
     impl Content for Number {
         const KIND: DocumentKind = DocumentKind::Blocks;
-        const CONTENDED: &'static str = "contended";
-        const ATTEMPTS: u32 = 3;
+        const CONTENTION_MESSAGE: &'static str = "contended";
+        const MAX_ATTEMPTS: u32 = 3;
 
         fn load(&mut self, document: &Document, _: &Cluster) {
             self.0 = document.body().parse().unwrap_or(self.0);

@@ -6,21 +6,21 @@ use std::time::Duration;
 
 use hafleet_cluster::{Expect, View, WriteError, WriteRequest};
 use hafleet_identity::sealing::{KeyId, SealedText};
-use hafleet_model::{Document, DocumentKind, Term, Texts, with_causes};
+use hafleet_model::{Document, DocumentKind, Term, Attachments, with_causes};
 use tokio::sync::watch;
 
 use crate::fleet::Fleet;
-use crate::reconcile::{Activation, Outcome, Pace, Reconcile};
-use crate::vault::{KeyChoice, Vault, VaultError, can_all_read};
+use crate::reconcile::{Activation, Outcome, Schedule, Reconcile};
+use crate::vault::{KeyChoice, Vault, VaultError, all_support_sealing};
 
 /// The loop's schedule. Retries are frequent, because a node without the key cannot serve TLS.
-pub const PACE: Pace = Pace::every_ms(30_000).backoff_ms(200, 5_000);
+pub const SCHEDULE: Schedule = Schedule::every_ms(30_000).backoff_ms(200, 5_000);
 
 /// The interval between erasure passes while earlier revisions are still being fetched.
-const FETCHING: Duration = Duration::from_secs(2);
+const ERASE_RETRY_DELAY: Duration = Duration::from_secs(2);
 
 /// The prefix of every sealed body that this version writes. Matching it avoids parsing each revision in the history.
-const SEALED_BEGINNING: &str = r#"{"version":2,"#;
+const SEALED_PREFIX: &str = r#"{"version":2,"#;
 
 /// The sealing loop, which runs on every node.
 ///
@@ -32,26 +32,26 @@ pub struct SealingLoop {
     view: watch::Receiver<Arc<View>>,
     secrets: watch::Receiver<Option<Arc<Document>>>,
     /// The cluster state in the last round.
-    seen: Seen,
+    last_inputs: SealingInputs,
     /// The number of conflicts when the store was last verified to contain no plaintext revision.
-    clean: Option<usize>,
+    conflicts_when_clean: Option<usize>,
 }
 
 /// The parts of the cluster view whose changes trigger a round.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
-struct Seen {
+struct SealingInputs {
     /// The term that this node leads. A write that a new leader superseded is retried in this node's next term.
-    led: Option<Term>,
-    can_all_read: bool,
-    live: usize,
+    leader_term: Option<Term>,
+    all_support_sealing: bool,
+    live_count: usize,
 }
 
-impl Seen {
-    fn of(view: &View) -> Self {
+impl SealingInputs {
+    fn from_view(view: &View) -> Self {
         Self {
-            led: view.leadership.is_leader().then_some(view.leadership.term),
-            can_all_read: can_all_read(view),
-            live: view.live_count(),
+            leader_term: view.leadership.is_leader().then_some(view.leadership.term),
+            all_support_sealing: all_support_sealing(view),
+            live_count: view.live_count(),
         }
     }
 }
@@ -63,21 +63,21 @@ impl SealingLoop {
             secrets: fleet.cluster.document(DocumentKind::Secrets),
             vault: fleet.secrets.vault.clone(),
             fleet,
-            seen: Seen::default(),
-            clean: None,
+            last_inputs: SealingInputs::default(),
+            conflicts_when_clean: None,
         }
     }
 
     /// Seals the secrets if this node is the leader and all live nodes support sealing.
     async fn seal(&mut self) -> Outcome {
         // The current revision is plaintext, so the store needs another erasure pass.
-        self.clean = None;
+        self.conflicts_when_clean = None;
         let view = Arc::clone(&self.view.borrow());
         if !view.leadership.is_leader() {
-            return Outcome::Inert("only the leader encrypts secrets");
+            return Outcome::Idle("only the leader encrypts secrets");
         }
-        if !can_all_read(&view) {
-            return Outcome::Inert("a live node runs a version that cannot read sealed secrets");
+        if !all_support_sealing(&view) {
+            return Outcome::Idle("a live node runs a version that cannot read sealed secrets");
         }
         let _lock = self.fleet.secrets.replicated.lock().await;
         let Some(current) = self.fleet.secrets.document() else {
@@ -85,18 +85,18 @@ impl SealingLoop {
         };
         match self.write_sealed(&current, &view).await {
             Ok(()) => Outcome::Done,
-            Err(Unsealed::Write(WriteError::NotLeader { .. } | WriteError::Overtaken)) => {
-                Outcome::Inert("another node has become leader")
+            Err(SealSecretsError::Write(WriteError::NotLeader { .. } | WriteError::Superseded)) => {
+                Outcome::Idle("another node has become leader")
             }
             Err(error) => Outcome::Failed(with_causes(&error)),
         }
     }
 
-    async fn write_sealed(&self, current: &Document, view: &View) -> Result<(), Unsealed> {
+    async fn write_sealed(&self, current: &Document, view: &View) -> Result<(), SealSecretsError> {
         let secrets = self.vault.read(Some(current))?;
         let sealed = self
             .vault
-            .body(&secrets, Some(current), KeyChoice::Same, view)?;
+            .seal(&secrets, Some(current), KeyChoice::Current, view)?;
         let written = self.fleet.cluster.write(WriteRequest {
             kind: DocumentKind::Secrets,
             body: sealed.text.as_str().into(),
@@ -104,7 +104,7 @@ impl SealingLoop {
             author: format!("{} (sealing)", self.fleet.node),
             comment: "sealed: encrypted for the fleet's nodes".to_owned(),
             force: false,
-            texts: Texts::default(),
+            texts: Attachments::default(),
         });
         let written = written.await?;
         let revision = written.header.stamp.revision;
@@ -113,28 +113,28 @@ impl SealingLoop {
     }
 
     /// Requests the key of `document` from peers if it is missing. Returns whether this node now has the key.
-    async fn have_key(&self, document: &Document) -> Result<bool, VaultError> {
+    async fn ensure_key(&self, document: &Document) -> Result<bool, VaultError> {
         let id = match self.vault.read(Some(document)) {
             Ok(_) => return Ok(true),
-            Err(error) if error.lacks_key() => SealedText::parse(document.body())?.key().clone(),
+            Err(error) if error.is_missing_key() => SealedText::parse(document.body())?.key().clone(),
             Err(error) => return Err(error),
         };
         let (key_name, recipient) = (id.to_string(), self.vault.recipient().to_string());
-        let accept = |sealed: &str| self.vault.take(&id, sealed);
+        let accept = |sealed: &str| self.vault.import_key(&id, sealed);
         Ok(self
             .fleet
             .cluster
-            .ask_for_key(&key_name, &recipient, accept)
+            .request_key(&key_name, &recipient, accept)
             .await)
     }
 
     /// Erases the bodies of plaintext revisions from the local store.
-    async fn erase(&mut self) -> Outcome {
+    async fn erase_plaintext(&mut self) -> Outcome {
         let conflicts = self.fleet.cluster.conflicts(DocumentKind::Secrets).len();
-        if self.clean == Some(conflicts) {
+        if self.conflicts_when_clean == Some(conflicts) {
             return Outcome::Done;
         }
-        let is_plaintext = |body: &str| !body.starts_with(SEALED_BEGINNING);
+        let is_plaintext = |body: &str| !body.starts_with(SEALED_PREFIX);
         match self
             .fleet
             .cluster
@@ -148,13 +148,13 @@ impl SealingLoop {
                         "erased plaintext revisions of the secrets"
                     );
                 }
-                if erased.more_may_come {
-                    return Outcome::later(
-                        FETCHING,
+                if erased.is_backfill_pending {
+                    return Outcome::defer(
+                        ERASE_RETRY_DELAY,
                         "still fetching earlier revisions, which may be plaintext",
                     );
                 }
-                self.clean = Some(conflicts);
+                self.conflicts_when_clean = Some(conflicts);
                 Outcome::Done
             }
             Err(error) => Outcome::Failed(with_causes(&error)),
@@ -163,7 +163,7 @@ impl SealingLoop {
 }
 
 #[derive(Debug, thiserror::Error)]
-enum Unsealed {
+enum SealSecretsError {
     #[error(transparent)]
     Vault(#[from] VaultError),
     #[error(transparent)]
@@ -174,10 +174,10 @@ impl Reconcile for SealingLoop {
     const NAME: &'static str = "sealing";
 
     async fn changed(&mut self) {
-        let (view, last_inputs) = (&mut self.view, self.seen);
+        let (view, last_inputs) = (&mut self.view, self.last_inputs);
         let inputs_changed = async {
             while view.changed().await.is_ok() {
-                if Seen::of(&view.borrow_and_update()) != last_inputs {
+                if SealingInputs::from_view(&view.borrow_and_update()) != last_inputs {
                     return;
                 }
             }
@@ -191,23 +191,23 @@ impl Reconcile for SealingLoop {
     }
 
     async fn reconcile(&mut self, _: Activation) -> Outcome {
-        self.seen = Seen::of(&self.view.borrow_and_update());
+        self.last_inputs = SealingInputs::from_view(&self.view.borrow_and_update());
         let document = self.secrets.borrow_and_update().clone();
         let Some(document) = document else {
-            return Outcome::Inert("the fleet has no certificates");
+            return Outcome::Idle("the fleet has no certificates");
         };
         if !SealedText::is_sealed(document.body()) {
             return self.seal().await;
         }
-        match self.have_key(&document).await {
-            Ok(true) => self.erase().await,
-            Ok(false) => Outcome::Failed(lacking(&document)),
+        match self.ensure_key(&document).await {
+            Ok(true) => self.erase_plaintext().await,
+            Ok(false) => Outcome::Failed(missing_key_message(&document)),
             Err(error) => Outcome::Failed(with_causes(&error)),
         }
     }
 }
 
-fn lacking(document: &Document) -> String {
+fn missing_key_message(document: &Document) -> String {
     let key = SealedText::parse(document.body()).map(|sealed| sealed.key().clone());
     let key = key
         .as_ref()

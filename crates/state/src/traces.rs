@@ -15,22 +15,22 @@ use parking_lot::Mutex;
 use tokio::sync::mpsc;
 
 /// The maximum number of records kept in memory.
-const KEPT: usize = 100;
+const MAX_RECORDS: usize = 100;
 /// The capacity of the export queue. Further records are dropped.
-const WAITING: usize = 1_000;
+const EXPORT_QUEUE_CAPACITY: usize = 1_000;
 
 /// This agent's recent trace records. Clones share the records.
 #[derive(Clone)]
 pub struct Traces {
     node: NodeId,
-    kept: Arc<Mutex<VecDeque<Traced>>>,
+    records: Arc<Mutex<VecDeque<TraceRecord>>>,
     /// The queue to the OTLP exporter, if export is enabled.
-    sender: Option<mpsc::Sender<Traced>>,
+    exporter: Option<mpsc::Sender<TraceRecord>>,
 }
 
 /// One node's part of the trace of a spec revision.
 #[derive(Debug, Clone, PartialEq)]
-pub struct Traced {
+pub struct TraceRecord {
     pub revision: Revision,
     pub id: TraceId,
     pub part: v1::TracePart,
@@ -42,7 +42,7 @@ pub struct TraceId(Digest);
 
 impl TraceId {
     /// Derives the trace ID from a revision's header.
-    pub fn of(header: &Header) -> Self {
+    pub fn from_header(header: &Header) -> Self {
         let id = header.stamp;
         let text = format!(
             "{} {} {}",
@@ -52,19 +52,19 @@ impl TraceId {
     }
 
     /// Returns the ID of the root span, which belongs to the leader.
-    pub fn root(self) -> [u8; 8] {
-        self.part(32, 16).to_be_bytes()[8..]
+    pub fn root_span_id(self) -> [u8; 8] {
+        self.hex_slice(32, 16).to_be_bytes()[8..]
             .try_into()
             .unwrap_or_default()
     }
 
     /// Returns the ID as OpenTelemetry encodes it.
-    pub fn bytes(self) -> [u8; 16] {
-        self.part(0, 32).to_be_bytes()
+    pub fn to_bytes(self) -> [u8; 16] {
+        self.hex_slice(0, 32).to_be_bytes()
     }
 
     /// Parses `digits` hexadecimal digits of the digest, starting at `offset`.
-    fn part(self, offset: usize, digits: usize) -> u128 {
+    fn hex_slice(self, offset: usize, digits: usize) -> u128 {
         let text = self.0.to_string();
         let part = text.get(offset..offset + digits).unwrap_or_default();
         u128::from_str_radix(part, 16).unwrap_or_default()
@@ -73,71 +73,71 @@ impl TraceId {
 
 impl std::fmt::Display for TraceId {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        write!(f, "{:032x}", self.part(0, 32))
+        write!(f, "{:032x}", self.hex_slice(0, 32))
     }
 }
 
 impl Traces {
     /// Creates an empty trace store. If `export` is set, also returns a receiver of all new records.
-    pub fn new(node: NodeId, export: bool) -> (Self, Option<mpsc::Receiver<Traced>>) {
-        let (sender, receiver) = mpsc::channel(WAITING);
+    pub fn new(node: NodeId, export: bool) -> (Self, Option<mpsc::Receiver<TraceRecord>>) {
+        let (sender, receiver) = mpsc::channel(EXPORT_QUEUE_CAPACITY);
         let traces = Self {
             node,
-            kept: Arc::default(),
-            sender: export.then_some(sender),
+            records: Arc::default(),
+            exporter: export.then_some(sender),
         };
         (traces, export.then_some(receiver))
     }
 
     /// Records this node's steps for the revision with `header`, and the error if the work failed.
-    pub fn add(&self, header: &Header, work: Work, steps: &[Step], error: Option<&str>) {
-        let record = Traced {
+    pub fn record(&self, header: &Header, work: Work, steps: &[Step], error: Option<&str>) {
+        let record = TraceRecord {
             revision: header.stamp.revision,
-            id: TraceId::of(header),
+            id: TraceId::from_header(header),
             part: v1::TracePart {
                 node_id: self.node.to_string(),
                 work: work.into(),
-                steps: steps.iter().map(told).collect(),
+                steps: steps.iter().map(step_to_proto).collect(),
                 error: error.unwrap_or_default().to_owned(),
             },
         };
-        if let Some(sender) = &self.sender {
+        if let Some(sender) = &self.exporter {
             // Drop the record if the queue is full, so that a slow collector never blocks the agent.
             let _ = sender.try_send(record.clone());
         }
-        let mut records = self.kept.lock();
-        let is_same = |other: &Traced| other.id == record.id && other.part.work == record.part.work;
+        let mut records = self.records.lock();
+        let is_same = |other: &TraceRecord| other.id == record.id && other.part.work == record.part.work;
         // Keep only the last attempt of retried work.
         records.retain(|other| !is_same(other));
-        if records.len() >= KEPT {
+        if records.len() >= MAX_RECORDS {
             records.pop_front();
         }
         records.push_back(record);
     }
 
     /// Returns this node's trace parts for the revision with `header`.
-    pub fn of(&self, header: &Header) -> Vec<v1::TracePart> {
-        let id = TraceId::of(header);
-        let records = self.kept.lock();
+    pub fn parts_for(&self, header: &Header) -> Vec<v1::TracePart> {
+        let id = TraceId::from_header(header);
+        let records = self.records.lock();
         let parts = records.iter().filter(|record| record.id == id);
         parts.map(|record| record.part.clone()).collect()
     }
 }
 
-fn told(step: &Step) -> v1::TraceStep {
-    let start = step.begun.duration_since(UNIX_EPOCH).unwrap_or_default();
+fn step_to_proto(step: &Step) -> v1::TraceStep {
+    let start = step.started_at.duration_since(UNIX_EPOCH).unwrap_or_default();
     v1::TraceStep {
         name: step.name.to_owned(),
         begun_at: Some(pbjson_types::Timestamp {
             seconds: i64::try_from(start.as_secs()).unwrap_or(i64::MAX),
             nanos: i32::try_from(start.subsec_nanos()).unwrap_or_default(),
         }),
-        took: Some(step.took.into()),
+        took: Some(step.duration.into()),
     }
 }
 
 /// Returns the start time of `step`.
-pub fn begun(step: &v1::TraceStep) -> SystemTime {
+pub fn step_start_time(step: &v1::TraceStep) -> SystemTime {
     let timestamp = step.begun_at.unwrap_or_default();
     let seconds = u64::try_from(timestamp.seconds).unwrap_or_default();
     let nanos = u32::try_from(timestamp.nanos).unwrap_or_default();
@@ -147,13 +147,13 @@ pub fn begun(step: &v1::TraceStep) -> SystemTime {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use hafleet_model::{DocumentKind, Stamp};
+    use hafleet_model::{DocumentKind, RevisionId};
     use std::time::Duration;
 
     fn header(revision: &str) -> Header {
         Header {
             kind: DocumentKind::Spec,
-            stamp: Stamp {
+            stamp: RevisionId {
                 revision: revision.parse().unwrap(),
                 digest: Digest::of(b"x"),
             },
@@ -172,28 +172,28 @@ mod tests {
         assert!(receiver.is_none());
         let step = Step {
             name: "check",
-            begun: UNIX_EPOCH + Duration::from_millis(1_500),
-            took: Duration::from_millis(20),
+            started_at: UNIX_EPOCH + Duration::from_millis(1_500),
+            duration: Duration::from_millis(20),
         };
         for error in [Some("no"), None] {
-            traces.add(
+            traces.record(
                 &header("1.2"),
                 Work::Apply,
                 std::slice::from_ref(&step),
                 error,
             );
         }
-        traces.add(&header("1.3"), Work::Apply, &[], None);
-        let parts = traces.of(&header("1.2"));
+        traces.record(&header("1.3"), Work::Apply, &[], None);
+        let parts = traces.parts_for(&header("1.2"));
         assert_eq!((parts.len(), parts[0].error.as_str()), (1, ""));
-        assert_eq!(begun(&parts[0].steps[0]), step.begun);
-        let id = TraceId::of(&header("1.2"));
+        assert_eq!(step_start_time(&parts[0].steps[0]), step.started_at);
+        let id = TraceId::from_header(&header("1.2"));
         assert_eq!(id.to_string().len(), 32);
         assert_eq!(
-            u128::from_be_bytes(id.bytes()),
+            u128::from_be_bytes(id.to_bytes()),
             u128::from_str_radix(&id.to_string(), 16).unwrap()
         );
-        assert_ne!(id, TraceId::of(&header("1.3")));
-        assert_ne!(id.root(), [0; 8]);
+        assert_ne!(id, TraceId::from_header(&header("1.3")));
+        assert_ne!(id.root_span_id(), [0; 8]);
     }
 }

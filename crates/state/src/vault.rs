@@ -9,9 +9,9 @@ use std::path::PathBuf;
 use std::sync::Arc;
 
 use hafleet_api::Failure;
-use hafleet_cluster::{KeyShares, LinkState, View};
+use hafleet_cluster::{KeyProvider, LinkState, View};
 use hafleet_identity::sealing::{
-    Addressees, FleetKey, KeyId, Keyring, NodeKey, Recipient, SealedText, SealingError,
+    Recipients, FleetKey, KeyId, Keyring, NodeKey, Recipient, SealedText, SealingError,
 };
 use hafleet_model::secrets::SecretsError;
 use hafleet_model::{Document, FleetName, NodeId, Secrets, with_causes};
@@ -38,7 +38,7 @@ impl From<VaultError> for Failure {
 
 impl VaultError {
     /// Returns whether the only problem is a missing key, which peers can provide.
-    pub fn lacks_key(&self) -> bool {
+    pub fn is_missing_key(&self) -> bool {
         matches!(self, Self::Sealing(SealingError::UnknownKey { .. }))
     }
 }
@@ -47,7 +47,7 @@ impl VaultError {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum KeyChoice {
     /// The key of the current revision.
-    Same,
+    Current,
     /// A newly generated key, for key rotation.
     New,
 }
@@ -58,7 +58,7 @@ pub struct SealedBody {
     /// The fleet key, or `None` if the body is plaintext because a live node does not support sealing.
     pub key: Option<KeyId>,
     /// The nodes that can decrypt the fleet key.
-    pub nodes: Vec<NodeId>,
+    pub recipients: Vec<NodeId>,
 }
 
 /// This node's keyring, which encrypts and decrypts the secrets. Clones share their state.
@@ -68,10 +68,10 @@ pub struct Vault {
 }
 
 struct Shared {
-    me: NodeId,
+    node: NodeId,
     fleet: FleetName,
     keyring: Mutex<Keyring>,
-    learned: watch::Sender<u64>,
+    keys_received: watch::Sender<u64>,
 }
 
 impl fmt::Debug for Vault {
@@ -94,10 +94,10 @@ impl Vault {
         let node_key = NodeKey::load_or_create(key_file)?;
         let keyring = Keyring::open(node_key, fleet.clone(), keyring_file)?;
         let shared = Shared {
-            me: node,
+            node,
             fleet,
             keyring: Mutex::new(keyring),
-            learned: watch::Sender::default(),
+            keys_received: watch::Sender::default(),
         };
         Ok(Self {
             shared: Arc::new(shared),
@@ -110,8 +110,8 @@ impl Vault {
     }
 
     /// Returns a receiver that is notified whenever a peer provides a key.
-    pub fn learned(&self) -> watch::Receiver<u64> {
-        self.shared.learned.subscribe()
+    pub fn watch_keys(&self) -> watch::Receiver<u64> {
+        self.shared.keys_received.subscribe()
     }
 
     /// Parses `document`, decrypting it if it is sealed. Returns empty secrets if there is no document.
@@ -126,7 +126,7 @@ impl Vault {
             return Ok(Secrets::parse(document.body())?);
         }
         let sealed = SealedText::parse(document.body())?;
-        let text = self.shared.keyring.lock().read(&sealed)?;
+        let text = self.shared.keyring.lock().decrypt(&sealed)?;
         Ok(Secrets::parse(&text)?)
     }
 
@@ -136,7 +136,7 @@ impl Vault {
     ///
     /// # Errors
     /// Fails if the key of `current` is missing or encryption fails.
-    pub fn body(
+    pub fn seal(
         &self,
         secrets: &Secrets,
         current: Option<&Document>,
@@ -149,26 +149,26 @@ impl Vault {
         let key = match (&sealed, choice) {
             // The keys of the intermediate CA and of the ACME account are never stored in plaintext.
             (None, _)
-                if !can_all_read(view)
-                    && secrets.issuer().is_none()
+                if !all_support_sealing(view)
+                    && secrets.intermediate_ca().is_none()
                     && secrets.acme().is_none() =>
             {
                 return Ok(SealedBody {
                     text: secrets.body(),
                     key: None,
-                    nodes: Vec::new(),
+                    recipients: Vec::new(),
                 });
             }
-            (Some(sealed), KeyChoice::Same) => self.shared.keyring.lock().key_of(sealed)?,
+            (Some(sealed), KeyChoice::Current) => self.shared.keyring.lock().resolve_key(sealed)?,
             (None, _) | (Some(_), KeyChoice::New) => FleetKey::generate()?,
         };
-        let recipients = self.addressees(view);
+        let recipients = self.recipients(view);
         let fleet = &self.shared.fleet;
         let body = SealedText::seal(&secrets.body(), &key, &recipients, fleet)?;
         Ok(SealedBody {
-            text: Zeroizing::new(body.body()),
+            text: Zeroizing::new(body.to_json()),
             key: Some(key.id()),
-            nodes: recipients.into_keys().collect(),
+            recipients: recipients.into_keys().collect(),
         })
     }
 
@@ -176,7 +176,7 @@ impl Vault {
     ///
     /// Only an established connection proves that a peer has not been revoked. A node that reconnects later requests
     /// the key.
-    fn addressees(&self, view: &View) -> Addressees {
+    fn recipients(&self, view: &View) -> Recipients {
         let members = view.members.iter();
         let connected = members.filter(|member| member.link == Some(LinkState::Connected));
         let members = connected.filter_map(|member| {
@@ -189,20 +189,20 @@ impl Vault {
                 }
             }
         });
-        let mut addressees: Addressees = members.collect();
-        addressees.insert(self.shared.me.clone(), self.recipient());
+        let mut addressees: Recipients = members.collect();
+        addressees.insert(self.shared.node.clone(), self.recipient());
         addressees
     }
 
     /// Decrypts a fleet key from a peer and adds it to the keyring if its ID is `id`. Returns whether the key was
     /// accepted.
-    pub fn take(&self, id: &KeyId, sealed: &str) -> bool {
+    pub fn import_key(&self, id: &KeyId, sealed: &str) -> bool {
         let imported = sealed
             .parse()
-            .and_then(|sealed| self.shared.keyring.lock().learn_sealed(&sealed, id));
+            .and_then(|sealed| self.shared.keyring.lock().insert_sealed(&sealed, id));
         match imported {
             Ok(true) => {
-                self.shared.learned.send_modify(|count| *count += 1);
+                self.shared.keys_received.send_modify(|count| *count += 1);
                 true
             }
             Ok(false) => false,
@@ -214,7 +214,7 @@ impl Vault {
     }
 }
 
-impl KeyShares for Vault {
+impl KeyProvider for Vault {
     fn share(&self, id: &str, recipient: &str) -> Option<String> {
         let (id, recipient) = (id.parse().ok()?, recipient.parse().ok()?);
         let shared = self.shared.keyring.lock().share(&id, &recipient);
@@ -223,7 +223,7 @@ impl KeyShares for Vault {
 }
 
 /// Returns whether all live peers support sealed secrets.
-pub(crate) fn can_all_read(view: &View) -> bool {
+pub(crate) fn all_support_sealing(view: &View) -> bool {
     view.live_peers()
         .all(|member| member.report.sealing_key.is_some())
 }

@@ -3,22 +3,22 @@
 use std::collections::BTreeMap;
 
 use hafleet_cluster::machines::blank_report;
-use hafleet_cluster::{Liveness, Member, Role, Standing};
+use hafleet_cluster::{Liveness, Member, Role, LeadershipStatus};
 use hafleet_model::report::NodeReport;
-use hafleet_model::secrets::{CertificateName, Confidential, IssuerKey};
-use hafleet_model::{Digest, DocumentKind, Header, Revision, Stamp, Term};
+use hafleet_model::secrets::{CertificateName, Confidential, IntermediateCaKey};
+use hafleet_model::{Digest, DocumentKind, Header, Revision, RevisionId, Term};
 use tempfile::TempDir;
 
 use super::*;
 
-const MARK: &str = "the key that nobody may see";
+const PLAINTEXT: &str = "the key that nobody may see";
 
-struct Scene {
+struct Fixture {
     directory: TempDir,
     vaults: Vec<(NodeId, Vault)>,
 }
 
-impl Scene {
+impl Fixture {
     fn new(names: &[&str]) -> Self {
         let directory = tempfile::tempdir().unwrap();
         let open = |name: &&str| {
@@ -56,13 +56,13 @@ impl Scene {
             is_self: *id == self.vaults[0].0,
             is_counted: true,
             link: (*id != self.vaults[0].0).then_some(LinkState::Connected),
-            lost: BTreeMap::new(),
+            conflict_digests: BTreeMap::new(),
         };
         View {
             members: self.vaults.iter().map(member).collect(),
-            unmet_seeds: Vec::new(),
-            seeds_short: None,
-            leadership: Standing {
+            unreached_seeds: Vec::new(),
+            seed_shortfall: None,
+            leadership: LeadershipStatus {
                 role: Role::Leader(Term(1)),
                 leader: Some(self.vaults[0].0.clone()),
                 term: Term(1),
@@ -74,14 +74,14 @@ impl Scene {
 fn secrets() -> Secrets {
     let mut secrets = Secrets::default();
     let name = CertificateName::new("a.pem").unwrap();
-    secrets.put(name, Confidential::new(MARK)).unwrap();
+    secrets.put(name, Confidential::new(PLAINTEXT)).unwrap();
     secrets
 }
 
 fn document(body: &str) -> Document {
     let header = Header {
         kind: DocumentKind::Secrets,
-        stamp: Stamp {
+        stamp: RevisionId {
             revision: Revision::new(Term(1), 1),
             digest: Digest::of(body.as_bytes()),
         },
@@ -97,54 +97,54 @@ fn document(body: &str) -> Document {
 
 #[test]
 fn all_nodes_can_decrypt_and_no_plaintext_is_stored() {
-    let fixture = Scene::new(&["n1", "n2", "n3"]);
+    let fixture = Fixture::new(&["n1", "n2", "n3"]);
     let view = fixture.view(&[]);
     let sealed = fixture
         .vault("n1")
-        .body(&secrets(), None, KeyChoice::Same, &view);
+        .seal(&secrets(), None, KeyChoice::Current, &view);
     let sealed = sealed.unwrap();
-    assert!(!sealed.text.contains(MARK) && sealed.key.is_some());
+    assert!(!sealed.text.contains(PLAINTEXT) && sealed.key.is_some());
     let document = document(&sealed.text);
     for (_, vault) in &fixture.vaults {
         assert_eq!(vault.read(Some(&document)).unwrap(), secrets());
     }
     for entry in std::fs::read_dir(fixture.directory.path()).unwrap() {
         let bytes = std::fs::read(entry.unwrap().path()).unwrap();
-        assert!(!String::from_utf8_lossy(&bytes).contains(MARK));
+        assert!(!String::from_utf8_lossy(&bytes).contains(PLAINTEXT));
     }
 }
 
 #[test]
 fn sealing_waits_until_all_live_nodes_support_it() {
-    let fixture = Scene::new(&["n1", "n2"]);
+    let fixture = Fixture::new(&["n1", "n2"]);
     let vault = fixture.vault("n1");
-    let plaintext = vault.body(&secrets(), None, KeyChoice::Same, &fixture.view(&["n2"]));
+    let plaintext = vault.seal(&secrets(), None, KeyChoice::Current, &fixture.view(&["n2"]));
     let plaintext = plaintext.unwrap();
     assert_eq!(plaintext.key, None);
     let plaintext = document(&plaintext.text);
     assert_eq!(vault.read(Some(&plaintext)).unwrap(), secrets());
 
     let mut with_intermediate_ca = secrets();
-    let intermediate_ca = IssuerKey {
+    let intermediate_ca = IntermediateCaKey {
         certificate: String::new(),
-        key: Confidential::new(MARK),
+        key: Confidential::new(PLAINTEXT),
     };
-    with_intermediate_ca.put_issuer(intermediate_ca).unwrap();
+    with_intermediate_ca.put_intermediate_ca(intermediate_ca).unwrap();
     let mixed_view = fixture.view(&["n2"]);
-    let sealed = vault.body(&with_intermediate_ca, Some(&plaintext), KeyChoice::Same, &mixed_view);
+    let sealed = vault.seal(&with_intermediate_ca, Some(&plaintext), KeyChoice::Current, &mixed_view);
     assert!(
         sealed.unwrap().key.is_some(),
         "the intermediate CA's key must never be stored in plaintext"
     );
 
     // Sealed secrets never revert to plaintext, even if an older agent joins.
-    let sealed = vault.body(&secrets(), Some(&plaintext), KeyChoice::Same, &fixture.view(&[]));
+    let sealed = vault.seal(&secrets(), Some(&plaintext), KeyChoice::Current, &fixture.view(&[]));
     let sealed = sealed.unwrap();
     let current = document(&sealed.text);
-    let resealed = vault.body(
+    let resealed = vault.seal(
         &secrets(),
         Some(&current),
-        KeyChoice::Same,
+        KeyChoice::Current,
         &fixture.view(&["n2"]),
     );
     assert_eq!(resealed.unwrap().key, sealed.key);
@@ -152,16 +152,16 @@ fn sealing_waits_until_all_live_nodes_support_it() {
 
 #[test]
 fn joining_node_gets_the_key_from_a_peer() {
-    let fixture = Scene::new(&["n1", "n2"]);
+    let fixture = Fixture::new(&["n1", "n2"]);
     let (existing, joining) = (fixture.vault("n1"), fixture.vault("n2"));
     let mut view = fixture.view(&[]);
     view.members.truncate(1);
     let sealed = existing
-        .body(&secrets(), None, KeyChoice::Same, &view)
+        .seal(&secrets(), None, KeyChoice::Current, &view)
         .unwrap();
     let (document, key) = (document(&sealed.text), sealed.key.unwrap());
     let error = joining.read(Some(&document)).unwrap_err();
-    assert!(error.lacks_key(), "{error}");
+    assert!(error.is_missing_key(), "{error}");
     assert_eq!(
         existing.share("0000000000000000", &joining.recipient().to_string()),
         None
@@ -171,24 +171,24 @@ fn joining_node_gets_the_key_from_a_peer() {
     // In production, the sealing loop has already read the document, which adds its key to the keyring.
     existing.read(Some(&document)).unwrap();
     let share = existing.share(&key.to_string(), &joining.recipient().to_string());
-    let keys = joining.learned();
-    assert!(!joining.take(&key, "x y"));
-    assert!(joining.take(&key, &share.unwrap()));
+    let keys = joining.watch_keys();
+    assert!(!joining.import_key(&key, "x y"));
+    assert!(joining.import_key(&key, &share.unwrap()));
     assert!(keys.has_changed().unwrap());
     assert_eq!(joining.read(Some(&document)).unwrap(), secrets());
 }
 
 #[test]
 fn removed_node_cannot_decrypt_after_key_rotation() {
-    let fixture = Scene::new(&["n1", "gone"]);
+    let fixture = Fixture::new(&["n1", "gone"]);
     let vault = fixture.vault("n1");
     let mut view = fixture.view(&[]);
     let sealed = vault
-        .body(&secrets(), None, KeyChoice::Same, &view)
+        .seal(&secrets(), None, KeyChoice::Current, &view)
         .unwrap();
     let current = document(&sealed.text);
     view.members.truncate(1);
-    let rotated = vault.body(&secrets(), Some(&current), KeyChoice::New, &view);
+    let rotated = vault.seal(&secrets(), Some(&current), KeyChoice::New, &view);
     let rotated = rotated.unwrap();
     assert_ne!(rotated.key, sealed.key);
     let document = document(&rotated.text);
@@ -198,27 +198,27 @@ fn removed_node_cannot_decrypt_after_key_rotation() {
             .vault("gone")
             .read(Some(&document))
             .unwrap_err()
-            .lacks_key()
+            .is_missing_key()
     );
 }
 
 #[test]
 fn disconnected_node_is_not_a_recipient() {
-    let fixture = Scene::new(&["n1", "n2", "revoked"]);
+    let fixture = Fixture::new(&["n1", "n2", "revoked"]);
     let vault = fixture.vault("n1");
     let mut view = fixture.view(&[]);
     // Peers that have not learned of the revocation may still report the node as live.
     view.members[2].link = Some(LinkState::Unreachable {
         since: std::time::Instant::now(),
         reason: "its certificate is revoked".to_owned(),
-        refused_by: None,
+        rejected_by: None,
     });
-    for choice in [KeyChoice::Same, KeyChoice::New] {
-        let sealed = vault.body(&secrets(), None, choice, &view).unwrap();
-        let names: Vec<_> = sealed.nodes.iter().map(NodeId::as_str).collect();
+    for choice in [KeyChoice::Current, KeyChoice::New] {
+        let sealed = vault.seal(&secrets(), None, choice, &view).unwrap();
+        let names: Vec<_> = sealed.recipients.iter().map(NodeId::as_str).collect();
         assert_eq!(names, ["n1", "n2"]);
         let document = document(&sealed.text);
         let error = fixture.vault("revoked").read(Some(&document)).unwrap_err();
-        assert!(error.lacks_key(), "{error}");
+        assert!(error.is_missing_key(), "{error}");
     }
 }

@@ -2,21 +2,21 @@
 
 use std::time::Duration;
 
-use hafleet_api::gate::Note;
+use hafleet_api::gate::AuditContext;
 use hafleet_api::{Failure, v1};
-use hafleet_cluster::{Cluster, Confirmed, Expect, Role, WriteError};
-use hafleet_model::spec::Finding;
+use hafleet_cluster::{Cluster, ConfirmedRevision, Expect, Role, WriteError};
+use hafleet_model::spec::Diagnostic;
 use hafleet_model::{Document, DocumentKind, Header, NodeId, with_causes};
 use tonic::Response;
 
 use crate::traces::TraceId;
 
 /// The maximum wait for confirmation that a quorum has stored an existing revision. Gossip may lag.
-const HOLDERS_WAIT: Duration = Duration::from_secs(2);
+const CONFIRM_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// The result of an accepted write.
 #[derive(Debug, Clone)]
-pub struct Written {
+pub struct WriteResult {
     /// The header of the resulting revision.
     pub header: Header,
     stored_by: Vec<NodeId>,
@@ -26,36 +26,36 @@ pub struct Written {
     /// Whether the document already had this content, so nothing was written.
     pub is_unchanged: bool,
     /// Warnings from validation with HAProxy.
-    pub warnings: Vec<Finding>,
+    pub warnings: Vec<Diagnostic>,
 }
 
-impl Written {
+impl WriteResult {
     /// Returns the result of a write that would not change `current`, with its replication status.
     ///
     /// If `current` could still lose a conflict, its body is rewritten as a new revision by `author`, and that revision
     /// is returned.
-    pub async fn as_it_is(cluster: &Cluster, current: &Document, author: &str) -> Self {
-        let confirmed = cluster.confirm(current, author, HOLDERS_WAIT).await;
-        let Confirmed { header, holding } = confirmed;
+    pub async fn confirm_existing(cluster: &Cluster, current: &Document, author: &str) -> Self {
+        let confirmed = cluster.ensure_committed(current, author, CONFIRM_TIMEOUT).await;
+        let ConfirmedRevision { header, replication: holding } = confirmed;
         Self {
-            is_unchanged: header.stamp == current.stamp(),
+            is_unchanged: header.stamp == current.revision_id(),
             header,
             stored_by: holding.nodes,
-            known_nodes: holding.known,
+            known_nodes: holding.known_members,
             is_committed: holding.is_committed,
             warnings: Vec::new(),
         }
     }
 
-    pub fn with(self, warnings: Vec<Finding>) -> Self {
+    pub fn with_warnings(self, warnings: Vec<Diagnostic>) -> Self {
         Self { warnings, ..self }
     }
 
     /// Converts the result to an RPC response, and records its revision and trace ID for the audit log.
-    pub fn answer<T: From<Self>>(self, audit: &Note) -> Response<T> {
-        audit.made(Some(self.header.stamp.revision));
+    pub fn into_response<T: From<Self>>(self, audit: &AuditContext) -> Response<T> {
+        audit.set_revision(Some(self.header.stamp.revision));
         if self.header.kind == DocumentKind::Spec && !self.is_unchanged {
-            audit.traced(TraceId::of(&self.header).to_string());
+            audit.set_trace_id(TraceId::from_header(&self.header).to_string());
         }
         Response::new(self.into())
     }
@@ -69,8 +69,8 @@ impl Written {
     }
 }
 
-impl From<hafleet_cluster::Written> for Written {
-    fn from(written: hafleet_cluster::Written) -> Self {
+impl From<hafleet_cluster::WriteReceipt> for WriteResult {
+    fn from(written: hafleet_cluster::WriteReceipt) -> Self {
         Self {
             header: written.header,
             stored_by: written.stored_by,
@@ -82,8 +82,8 @@ impl From<hafleet_cluster::Written> for Written {
     }
 }
 
-impl From<Written> for v1::WriteSpecResponse {
-    fn from(written: Written) -> Self {
+impl From<WriteResult> for v1::WriteSpecResponse {
+    fn from(written: WriteResult) -> Self {
         Self {
             stored_by: written.stored_by(),
             known_nodes: written.known_nodes(),
@@ -96,8 +96,8 @@ impl From<Written> for v1::WriteSpecResponse {
     }
 }
 
-impl From<Written> for v1::WriteCertificateResponse {
-    fn from(written: Written) -> Self {
+impl From<WriteResult> for v1::WriteCertificateResponse {
+    fn from(written: WriteResult) -> Self {
         let warnings = written.warnings.iter();
         Self {
             stored_by: written.stored_by(),
@@ -110,8 +110,8 @@ impl From<Written> for v1::WriteCertificateResponse {
     }
 }
 
-impl From<Written> for v1::WriteOverrideResponse {
-    fn from(written: Written) -> Self {
+impl From<WriteResult> for v1::WriteOverrideResponse {
+    fn from(written: WriteResult) -> Self {
         Self {
             stored_by: written.stored_by(),
             known_nodes: written.known_nodes(),
@@ -123,8 +123,8 @@ impl From<Written> for v1::WriteOverrideResponse {
     }
 }
 
-impl From<Written> for v1::WriteBlocksResponse {
-    fn from(written: Written) -> Self {
+impl From<WriteResult> for v1::WriteBlocksResponse {
+    fn from(written: WriteResult) -> Self {
         Self {
             stored_by: written.stored_by(),
             known_nodes: written.known_nodes(),
@@ -137,7 +137,7 @@ impl From<Written> for v1::WriteBlocksResponse {
 }
 
 /// Returns the number of nodes that a write needs in a fleet of `members` nodes.
-pub fn majority(members: usize) -> usize {
+pub fn quorum_size(members: usize) -> usize {
     members / 2 + 1
 }
 
@@ -152,27 +152,27 @@ pub fn describe_role(role: &Role) -> String {
 }
 
 /// Converts a cluster write error to an API failure.
-pub fn unwritten(error: WriteError) -> Failure {
+pub fn write_failure(error: WriteError) -> Failure {
     let message = with_causes(&error);
     match error {
         // Nothing was written, so the caller can retry.
         WriteError::NotLeader { .. }
-        | WriteError::Overtaken
-        | WriteError::Unexpected {
+        | WriteError::Superseded
+        | WriteError::PreconditionFailed {
             expected: Expect::Absent,
             ..
         } => Failure::NoLeader { reason: message },
-        WriteError::NoMajority {
+        WriteError::NoQuorum {
             live,
             known,
             missing,
-        } => Failure::NoMajority {
+        } => Failure::NoQuorum {
             live,
             known,
-            needed: majority(known),
+            needed: quorum_size(known),
             missing: missing.iter().map(ToString::to_string).collect(),
         },
-        WriteError::Unexpected {
+        WriteError::PreconditionFailed {
             expected: Expect::Revision(expected),
             found: current,
             ..

@@ -15,7 +15,7 @@ impl Cells {
 
     pub(crate) fn push(&mut self, value: &str) {
         self.text.push_str(value);
-        self.ends.push(short(self.text.len()));
+        self.ends.push(saturating_u32(self.text.len()));
     }
 
     pub(crate) fn extend(&mut self, record: &StringRecord) {
@@ -23,7 +23,7 @@ impl Cells {
         self.text.push_str(record.as_slice());
         let ranges = (0..record.len()).map(|index| record.range(index).unwrap_or_default());
         self.ends
-            .extend(ranges.map(|range| short(start + range.end)));
+            .extend(ranges.map(|range| saturating_u32(start + range.end)));
     }
 
     /// Returns the value at `index`, in insertion order.
@@ -37,6 +37,6 @@ impl Cells {
     }
 }
 
-fn short(end: usize) -> u32 {
+fn saturating_u32(end: usize) -> u32 {
     u32::try_from(end).unwrap_or(u32::MAX)
 }

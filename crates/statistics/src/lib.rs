@@ -6,14 +6,14 @@
 //! each other. [`TrafficTotals`] sums up connections, requests and errors.
 
 mod cells;
-mod figures;
+mod totals;
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use csv::{ReaderBuilder, StringRecord, Writer};
 
 use cells::Cells;
-pub use figures::{Figures, RESPONSES, errors};
+pub use totals::{TrafficTotals, RESPONSE_COLUMNS, count_errors};
 
 /// The type of object that a row describes (the `type` column).
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
@@ -28,7 +28,7 @@ pub enum RowKind {
 impl RowKind {
     pub const ALL: [Self; 4] = [Self::Frontend, Self::Backend, Self::Server, Self::Listener];
 
-    fn read(text: &str) -> Option<Self> {
+    fn parse(text: &str) -> Option<Self> {
         match text {
             "0" => Some(Self::Frontend),
             "1" => Some(Self::Backend),
@@ -59,13 +59,13 @@ pub enum StatisticsError {
     NoHeader(String),
     /// A required column is missing.
     #[error("missing column {0}")]
-    NoColumn(&'static str),
+    MissingColumn(&'static str),
     /// A row has fewer columns than the header.
-    #[error("row {row} has {found} of {wanted} columns; the page is truncated")]
-    CutOff {
+    #[error("row {row} has {found} of {expected} columns; the page is truncated")]
+    Truncated {
         row: usize,
         found: usize,
-        wanted: usize,
+        expected: usize,
     },
     /// A row has an undocumented `type`.
     #[error("row {row} has type {found:?}; expected 0 to 3")]
@@ -74,7 +74,7 @@ pub enum StatisticsError {
         found: String,
     },
     #[error("invalid CSV: {0}")]
-    Garbled(String),
+    InvalidCsv(String),
 }
 
 /// A filter for the rows and columns of a page.
@@ -101,13 +101,13 @@ impl Default for Columns {
 }
 
 impl Columns {
-    pub fn want(&mut self, name: &str) {
+    pub fn insert(&mut self, name: &str) {
         if let Self::Some(names) = self {
             names.insert(name.to_owned());
         }
     }
 
-    pub fn has(&self, name: &str) -> bool {
+    pub fn contains(&self, name: &str) -> bool {
         match self {
             Self::Some(names) => names.contains(name),
             Self::All => true,
@@ -121,10 +121,10 @@ pub fn is_untested(check_status: &str) -> bool {
     check_status.trim_start_matches("* ") == "INI"
 }
 
-const KEYS: [&str; 3] = ["pxname", "svname", "type"];
+const KEY_COLUMNS: [&str; 3] = ["pxname", "svname", "type"];
 
 /// Maps each column name to its index. For a duplicate name, the first occurrence wins.
-fn columns(header: &StringRecord) -> BTreeMap<Box<str>, usize> {
+fn index_columns(header: &StringRecord) -> BTreeMap<Box<str>, usize> {
     let mut columns = BTreeMap::new();
     for (index, name) in header.iter().enumerate() {
         columns.entry(name.into()).or_insert(index);
@@ -139,7 +139,7 @@ pub struct Statistics {
     /// An index by name, because HAProxy has about 200 columns.
     columns: BTreeMap<Box<str>, usize>,
     /// The indexes of the [`KEY_COLUMNS`].
-    places: [usize; 3],
+    key_indexes: [usize; 3],
     /// The kind of each row.
     kinds: Vec<RowKind>,
     /// All values in row-major order, with `header.len()` values per row.
@@ -152,7 +152,7 @@ pub struct Row<'a> {
     page: &'a Statistics,
     kind: RowKind,
     /// The index of the row's first cell.
-    first: usize,
+    offset: usize,
 }
 
 impl<'a> Row<'a> {
@@ -162,28 +162,28 @@ impl<'a> Row<'a> {
 
     /// Returns the name of the frontend or backend (`pxname`).
     pub fn proxy(self) -> &'a str {
-        self.at(self.page.places[0]).unwrap_or_default()
+        self.field_at(self.page.key_indexes[0]).unwrap_or_default()
     }
 
     /// Returns the name of the server or listener, or `FRONTEND` or `BACKEND` (`svname`).
     pub fn service(self) -> &'a str {
-        self.at(self.page.places[1]).unwrap_or_default()
+        self.field_at(self.page.key_indexes[1]).unwrap_or_default()
     }
 
     /// Returns the value in the column `name`, or `None` if it is empty or the column does not exist.
     pub fn field(self, name: &str) -> Option<&'a str> {
-        self.at(self.page.column(name)?)
+        self.field_at(self.page.column(name)?)
     }
 
     /// Returns the value at an `index` from [`Statistics::column`], or `None` if it is empty.
-    pub fn at(self, index: usize) -> Option<&'a str> {
-        let index = (index < self.page.header.len()).then(|| self.first + index)?;
+    pub fn field_at(self, index: usize) -> Option<&'a str> {
+        let index = (index < self.page.header.len()).then(|| self.offset + index)?;
         self.page.cells.get(index).filter(|value| !value.is_empty())
     }
 
     /// Returns the values of all columns, including empty ones.
     fn values(self) -> impl Iterator<Item = &'a str> {
-        (0..self.page.header.len()).map(move |index| self.at(index).unwrap_or_default())
+        (0..self.page.header.len()).map(move |index| self.field_at(index).unwrap_or_default())
     }
 
     /// Parses the value in the column `name` as an unsigned integer.
@@ -219,33 +219,33 @@ impl Statistics {
             .strip_prefix("# ")
             .ok_or_else(|| StatisticsError::NoHeader(page.chars().take(40).collect()))?;
         if table.len() > Cells::MAX_BYTES {
-            return Err(StatisticsError::Garbled("the page exceeds 4 GiB".to_owned()));
+            return Err(StatisticsError::InvalidCsv("the page exceeds 4 GiB".to_owned()));
         }
-        let invalid_csv = |error: csv::Error| StatisticsError::Garbled(error.to_string());
+        let invalid_csv = |error: csv::Error| StatisticsError::InvalidCsv(error.to_string());
         let mut reader = ReaderBuilder::new()
             .flexible(true)
             .from_reader(table.as_bytes());
         let header = reader.headers().map_err(invalid_csv)?.clone();
         let find_column = |name: &'static str| {
             let index = header.iter().position(|column| column == name);
-            index.ok_or(StatisticsError::NoColumn(name))
+            index.ok_or(StatisticsError::MissingColumn(name))
         };
-        let key_indexes = [find_column(KEYS[0])?, find_column(KEYS[1])?, find_column(KEYS[2])?];
+        let key_indexes = [find_column(KEY_COLUMNS[0])?, find_column(KEY_COLUMNS[1])?, find_column(KEY_COLUMNS[2])?];
         let (mut kinds, mut cells) = (Vec::new(), Cells::default());
         let mut record = StringRecord::new();
         while reader.read_record(&mut record).map_err(invalid_csv)? {
             let row = kinds.len() + 1;
             if record.len() < header.len() {
-                return Err(StatisticsError::CutOff {
+                return Err(StatisticsError::Truncated {
                     row,
                     found: record.len(),
-                    wanted: header.len(),
+                    expected: header.len(),
                 });
             }
             // Ignore values beyond the last column of the header.
             record.truncate(header.len());
             let row_type = record.get(key_indexes[2]).unwrap_or_default();
-            let kind = RowKind::read(row_type).ok_or_else(|| StatisticsError::UnknownKind {
+            let kind = RowKind::parse(row_type).ok_or_else(|| StatisticsError::UnknownKind {
                 row,
                 found: row_type.chars().take(40).collect(),
             })?;
@@ -253,9 +253,9 @@ impl Statistics {
             cells.extend(&record);
         }
         Ok(Self {
-            columns: columns(&header),
+            columns: index_columns(&header),
             header,
-            places: key_indexes,
+            key_indexes,
             kinds,
             cells,
         })
@@ -284,20 +284,20 @@ impl Statistics {
         self.kinds.iter().enumerate().map(|(row, kind)| Row {
             page: self,
             kind: *kind,
-            first: row * self.header.len(),
+            offset: row * self.header.len(),
         })
     }
 
-    pub fn of(&self, kind: RowKind) -> impl Iterator<Item = Row<'_>> {
+    pub fn rows_of_kind(&self, kind: RowKind) -> impl Iterator<Item = Row<'_>> {
         self.rows().filter(move |row| row.kind == kind)
     }
 
     pub fn backend(&self, name: &str) -> Option<Row<'_>> {
-        self.of(RowKind::Backend).find(|row| row.proxy() == name)
+        self.rows_of_kind(RowKind::Backend).find(|row| row.proxy() == name)
     }
 
     pub fn server(&self, backend: &str, name: &str) -> Option<Row<'_>> {
-        self.of(RowKind::Server)
+        self.rows_of_kind(RowKind::Server)
             .find(|row| row.proxy() == backend && row.service() == name)
     }
 
@@ -305,14 +305,14 @@ impl Statistics {
     #[must_use]
     pub fn select(&self, selection: &Selection) -> Self {
         let is_selected =
-            |name: &str| KEYS.contains(&name) || (name != "-" && selection.columns.has(name));
+            |name: &str| KEY_COLUMNS.contains(&name) || (name != "-" && selection.columns.contains(name));
         let kept: Vec<usize> = (0..self.header.len())
             .filter(|index| self.header.get(*index).is_some_and(is_selected))
             .collect();
         let header = kept.iter().filter_map(|index| self.header.get(*index));
         let header: StringRecord = header.collect();
         let find_column = |name: &str| header.iter().position(|column| column == name);
-        let key_indexes = KEYS.map(|name| find_column(name).unwrap_or_default());
+        let key_indexes = KEY_COLUMNS.map(|name| find_column(name).unwrap_or_default());
         let rows = self.rows().filter(|row| {
             let proxies = selection.proxies.as_ref();
             selection.kinds.contains(&row.kind)
@@ -322,13 +322,13 @@ impl Statistics {
         for row in rows {
             kinds.push(row.kind);
             for index in &kept {
-                cells.push(row.at(*index).unwrap_or_default());
+                cells.push(row.field_at(*index).unwrap_or_default());
             }
         }
         Self {
-            columns: columns(&header),
+            columns: index_columns(&header),
             header,
-            places: key_indexes,
+            key_indexes,
             kinds,
             cells,
         }

@@ -7,7 +7,7 @@ use super::*;
 const PAGE: &str = "# pxname,svname,scur,status,type,\nweb,FRONTEND,3,OPEN,0,\napp,s1,1,UP,2,\n\
     app,\"s,2\",,no check,2,\napp,BACKEND,1,UP,1,\n";
 
-fn only(kinds: &[RowKind], columns: &[&str]) -> Selection {
+fn selection(kinds: &[RowKind], columns: &[&str]) -> Selection {
     Selection {
         kinds: kinds.iter().copied().collect(),
         columns: Columns::Some(columns.iter().map(|name| (*name).to_owned()).collect()),
@@ -18,9 +18,9 @@ fn only(kinds: &[RowKind], columns: &[&str]) -> Selection {
 #[test]
 fn fields_are_accessed_by_column_name() {
     let page = Statistics::parse(PAGE).unwrap();
-    let servers: Vec<_> = page.of(RowKind::Server).map(Row::service).collect();
+    let servers: Vec<_> = page.rows_of_kind(RowKind::Server).map(Row::service).collect();
     assert_eq!(servers, ["s1", "s,2"]);
-    let second = page.of(RowKind::Server).nth(1).unwrap();
+    let second = page.rows_of_kind(RowKind::Server).nth(1).unwrap();
     assert_eq!(second.field("status"), Some("no check"));
     assert_eq!(second.field("scur"), None);
     assert_eq!(second.field("missing"), None);
@@ -31,7 +31,7 @@ fn fields_are_accessed_by_column_name() {
 #[test]
 fn selection_is_a_valid_page() {
     let page = Statistics::parse(PAGE).unwrap();
-    let subset = page.select(&only(&[RowKind::Server], &["status"]));
+    let subset = page.select(&selection(&[RowKind::Server], &["status"]));
     let csv = subset.to_csv();
     assert_eq!(
         csv,
@@ -41,7 +41,7 @@ fn selection_is_a_valid_page() {
     let proxies = Some(["other".to_owned()].into());
     let empty = page.select(&Selection {
         proxies,
-        ..only(&RowKind::ALL, &[])
+        ..selection(&RowKind::ALL, &[])
     });
     assert_eq!(empty.rows().count(), 0);
     assert!(Statistics::parse(&empty.to_csv()).is_ok());
@@ -70,7 +70,7 @@ fn truncation_never_yields_a_partial_row() {
     assert!(
         matches!(
             truncated,
-            Err(StatisticsError::CutOff {
+            Err(StatisticsError::Truncated {
                 row: 1,
                 found: 3,
                 ..
@@ -129,6 +129,6 @@ fn values_beyond_header_are_ignored() {
     let parsed = Statistics::parse(page).unwrap();
     let reparsed = Statistics::parse(&parsed.to_csv()).unwrap();
     assert_eq!(reparsed.rows().count(), 2);
-    let row = reparsed.of(RowKind::Server).next().unwrap();
+    let row = reparsed.rows_of_kind(RowKind::Server).next().unwrap();
     assert_eq!((row.proxy(), row.service()), ("app", "s1"));
 }

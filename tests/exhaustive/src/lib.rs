@@ -9,7 +9,7 @@
 //! and the writes in progress, and each step loads the code from a copy of a disk.
 
 mod explore;
-mod heal;
+mod convergence;
 mod model;
 mod node;
 mod state;

@@ -5,7 +5,7 @@ use std::fmt;
 use stateright::{Model, Property};
 
 use crate::explore::RULES;
-use crate::heal::heals;
+use crate::convergence::heals;
 use crate::node::{KIND, Node};
 use crate::state::{Phase, State, Writing};
 

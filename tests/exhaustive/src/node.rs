@@ -7,7 +7,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use hafleet_cluster::machines::repair::{Course, Next, take_in};
-use hafleet_cluster::machines::{Clock, Documents, Storage, answer, blank_report};
+use hafleet_cluster::machines::{Clock, Documents, Storage, handlers, blank_report};
 use hafleet_cluster::{LinkState, Liveness, Member, Role, Standing, View};
 use hafleet_model::{DocumentKind, NodeId, Stamp, Term};
 use hafleet_simulation::disk::MemoryStorage;
@@ -105,7 +105,7 @@ impl Node {
         let stored = self.look(|documents| {
             let history = documents.history(KIND).unwrap_or_default();
             let history = history.into_iter().map(|header| header.stamp);
-            history.chain(answer::conflicts(documents, KIND)).collect()
+            history.chain(handlers::conflicts(documents, KIND)).collect()
         });
         stored.unwrap_or_default()
     }
@@ -133,7 +133,7 @@ impl Node {
             )??;
         fetch.next_holder(index_of)?;
         let revision_id = fetch.stamp();
-        let fetched = other.look(|documents| answer::fetch(documents, KIND, Some(revision_id)))?;
+        let fetched = other.look(|documents| handlers::fetch(documents, KIND, Some(revision_id)))?;
         let (document, ancestry) = fetched.ok()?;
         self.act(|documents| take_in(documents, document, &ancestry))?
             .ok()
@@ -141,11 +141,11 @@ impl Node {
 
     /// Copies the conflicts of `other` and returns whether any were new.
     pub(crate) fn gather(&mut self, other: &Self) -> Option<bool> {
-        let revision_ids = other.look(|documents| answer::conflicts(documents, KIND))?;
+        let revision_ids = other.look(|documents| handlers::conflicts(documents, KIND))?;
         let mut has_changed = false;
         for revision_id in revision_ids {
             let is_known = self.look(|documents| documents.is_known(KIND, revision_id))?;
-            let fetched = other.look(|documents| answer::fetch(documents, KIND, Some(revision_id)))?;
+            let fetched = other.look(|documents| handlers::fetch(documents, KIND, Some(revision_id)))?;
             if let (false, Ok((document, _))) = (is_known, fetched) {
                 self.act(|documents| documents.gather(document))?.ok()?;
                 has_changed = true;

@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use hafleet_cluster::machines::repair::take_in;
 use hafleet_cluster::machines::succession::{Next, Outcome, Succession};
 use hafleet_cluster::machines::write::{self, Push, Pushed};
-use hafleet_cluster::machines::{AskError, Documents, PushOutcome, Refusal, answer};
+use hafleet_cluster::machines::{AskError, Documents, PushOutcome, Refusal, handlers};
 use hafleet_model::{Stamp, Term};
 
 use crate::model::{Fleet, Step};
@@ -82,7 +82,7 @@ impl Fleet {
         let (leader, term) = (id(election.by)?, election.term);
         let voter = state.nodes.get_mut(election.peer)?;
         let has_promised = voter.act(|documents| match self.keeps_promises {
-            true => answer::heads(documents, &leader, term).is_ok(),
+            true => handlers::heads(documents, &leader, term).is_ok(),
             false => true,
         })?;
         let action = election.machine.promised(&id(election.peer)?, has_promised);
@@ -127,7 +127,7 @@ impl Fleet {
         let (leader, term) = (id(write_state.by)?, write_state.term);
         let peer_node = state.nodes.get_mut(peer)?;
         let heads = peer_node.act(|documents| match self.keeps_promises {
-            true => answer::heads(documents, &leader, term),
+            true => handlers::heads(documents, &leader, term),
             false => Ok(documents.heads()),
         })?;
         let heads = match heads {
@@ -160,7 +160,7 @@ impl Fleet {
             write::Step::AskHeads { .. } => Some(()),
             write::Step::Fetch { from } => {
                 let holder = state.nodes.get(index_of(&from)?)?;
-                let fetched = holder.look(|documents| answer::fetch(documents, KIND, None))?;
+                let fetched = holder.look(|documents| handlers::fetch(documents, KIND, None))?;
                 let (document, ancestry) = fetched.ok()?;
                 let leader = state.nodes.get_mut(leader_index)?;
                 let adopted = leader.act(|documents| take_in(documents, document, &ancestry))?;
@@ -228,12 +228,12 @@ impl Fleet {
         };
         let leader = id(leader_index)?;
         let stored = peer_node.act(|documents| {
-            let leader = answer::Leader {
+            let leader = handlers::Leader {
                 id: &leader,
                 term,
                 origin,
             };
-            answer::store(documents, leader, document, push.ancestry())
+            handlers::store(documents, leader, document, push.ancestry())
         })?;
         write_state.handed.insert(peer);
         let response = match stored {

@@ -7,10 +7,10 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use hafleet_cluster::{
-    Cluster, ClusterConfig, Expect, Role, Store, StoreError, Timing, View, WriteRequest, Written,
+    Cluster, ClusterConfig, Expect, Role, Store, StoreError, Timing, View, WriteRequest, WriteReceipt,
 };
 use hafleet_identity::Identity;
-use hafleet_model::{DocumentKind, FleetName, NodeId, Stamp, Texts};
+use hafleet_model::{DocumentKind, FleetName, NodeId, RevisionId, Attachments};
 use tempfile::TempDir;
 use tokio::task::JoinHandle;
 use tokio::time::Instant;
@@ -19,22 +19,22 @@ use crate::network::MemoryNetwork;
 
 const PORT: u16 = 7440;
 /// The number of seeds per node, as in a typical configuration.
-const SEEDS: usize = 3;
+const SEED_COUNT: usize = 3;
 /// How long the tasks of a killed node may take to release its store.
-const RELEASE: Duration = Duration::from_secs(10);
+const STORE_RELEASE_TIMEOUT: Duration = Duration::from_secs(10);
 /// The largest fleet whose nodes start without a delay. All nodes share one machine, which a larger fleet would
 /// saturate with connection setup.
-const AT_ONCE: usize = 50;
+const MAX_UNSTAGGERED_NODES: usize = 50;
 /// The delay between node starts in a larger fleet.
-const BETWEEN_STARTS: Duration = Duration::from_millis(25);
-const POLL: Duration = Duration::from_millis(10);
+const START_INTERVAL: Duration = Duration::from_millis(25);
+const POLL_INTERVAL: Duration = Duration::from_millis(10);
 
 /// A running node of a [`MemoryFleet`].
 pub struct MemoryNode {
     pub id: NodeId,
     pub address: SocketAddr,
     pub cluster: Cluster,
-    serving: JoinHandle<()>,
+    server_task: JoinHandle<()>,
 }
 
 impl MemoryNode {
@@ -43,16 +43,16 @@ impl MemoryNode {
     }
 
     /// Returns whether this node considers `other` live.
-    pub fn counts_on(&self, other: &NodeId) -> bool {
+    pub fn considers_live(&self, other: &NodeId) -> bool {
         let view = self.view();
         view.member(other)
             .is_some_and(|member| member.liveness.is_live())
     }
 
     /// Returns the ID of the newest spec that this node has stored.
-    pub fn spec(&self) -> Option<Stamp> {
+    pub fn spec(&self) -> Option<RevisionId> {
         let spec = self.cluster.document(DocumentKind::Spec).borrow().clone();
-        spec.map(|spec| spec.stamp())
+        spec.map(|spec| spec.revision_id())
     }
 }
 
@@ -83,8 +83,8 @@ impl MemoryFleet {
         };
         for number in 1..=size {
             fleet.start_node(number).await;
-            if size > AT_ONCE {
-                tokio::time::sleep(BETWEEN_STARTS).await;
+            if size > MAX_UNSTAGGERED_NODES {
+                tokio::time::sleep(START_INTERVAL).await;
             }
         }
         fleet
@@ -98,14 +98,14 @@ impl MemoryFleet {
         let name = FleetName::new("shop").expect("invalid fleet name");
         let identity = Identity::node(name.clone(), id.clone());
         let (port, incoming) = self.network.listen(identity, address);
-        let seeds = (1..=SEEDS.min(self.size)).map(|seed| self::address(seed).to_string());
+        let seeds = (1..=SEED_COUNT.min(self.size)).map(|seed| self::address(seed).to_string());
         let config = ClusterConfig {
             seeds: seeds.collect(),
             timing: self.timing,
             ..ClusterConfig::new(name, id.clone(), address)
         };
         let path = self.directory.path().join(format!("{id}.redb"));
-        let store = until("the store is released", RELEASE, || match Store::open(&path) {
+        let store = wait_until("the store is released", STORE_RELEASE_TIMEOUT, || match Store::open(&path) {
             Ok(store) => Some(store),
             Err(StoreError::InUse { .. }) => None,
             Err(error) => panic!("{error}"),
@@ -123,7 +123,7 @@ impl MemoryFleet {
             id,
             address,
             cluster,
-            serving: server_task,
+            server_task,
         };
         self.running.insert(number, node);
     }
@@ -146,19 +146,19 @@ impl MemoryFleet {
     pub fn kill(&mut self, number: usize) -> NodeId {
         let node = self.running.remove(&number).expect("node is not running");
         self.network.kill(node.address);
-        node.serving.abort();
+        node.server_task.abort();
         node.id
     }
 
     /// Simulates the loss of the machine of node `number`. Its peers get no resets, only timeouts.
-    pub fn lose(&mut self, number: usize) -> NodeId {
+    pub fn lose_machine(&mut self, number: usize) -> NodeId {
         let node = self.running.remove(&number).expect("node is not running");
-        self.network.cut_off(&[node.address], usize::MAX);
-        node.serving.abort();
+        self.network.partition(&[node.address], usize::MAX);
+        node.server_task.abort();
         node.id
     }
 
-    pub fn end(&mut self) {
+    pub fn kill_all(&mut self) {
         let numbers: Vec<_> = self.running.keys().copied().collect();
         for number in numbers {
             self.kill(number);
@@ -180,11 +180,11 @@ impl MemoryFleet {
     ///
     /// # Panics
     /// If that takes longer than `timeout`.
-    pub async fn until_whole(&self, timeout: Duration) -> usize {
+    pub async fn wait_until_converged(&self, timeout: Duration) -> usize {
         let count = self.running.len();
-        until("the fleet has converged", timeout, || {
+        wait_until("the fleet has converged", timeout, || {
             let is_connected = self.nodes().all(|node| {
-                node.view().live_count() == count && node.view().unmet_seeds.is_empty()
+                node.view().live_count() == count && node.view().unreached_seeds.is_empty()
             });
             is_connected.then(|| self.leader()).flatten()
         })
@@ -195,10 +195,10 @@ impl MemoryFleet {
     ///
     /// # Panics
     /// If that takes longer than `timeout`.
-    pub async fn until_noticed(&self, id: &NodeId, timeout: Duration) -> Duration {
+    pub async fn wait_until_failure_detected(&self, id: &NodeId, timeout: Duration) -> Duration {
         let started_at = Instant::now();
-        until("all nodes have detected the failure", timeout, || {
-            let is_detected = !self.nodes().any(|node| node.counts_on(id));
+        wait_until("all nodes have detected the failure", timeout, || {
+            let is_detected = !self.nodes().any(|node| node.considers_live(id));
             is_detected.then_some(())
         })
         .await;
@@ -209,7 +209,7 @@ impl MemoryFleet {
     ///
     /// # Errors
     /// Returns the error message if the write is rejected.
-    pub async fn write(&self, leader: usize, body: &str) -> Result<Written, String> {
+    pub async fn write(&self, leader: usize, body: &str) -> Result<WriteReceipt, String> {
         let request = WriteRequest {
             kind: DocumentKind::Spec,
             body: body.into(),
@@ -217,7 +217,7 @@ impl MemoryFleet {
             author: "ada (admin)".into(),
             comment: "a fleet in memory".into(),
             force: false,
-            texts: Texts::default(),
+            texts: Attachments::default(),
         };
         let result = self.node(leader).cluster.write(request).await;
         result.map_err(|error| error.to_string())
@@ -227,8 +227,8 @@ impl MemoryFleet {
     ///
     /// # Panics
     /// If that takes longer than `timeout`.
-    pub async fn until_stored(&self, revision_id: Stamp, timeout: Duration) {
-        until("all nodes have stored the revision", timeout, || {
+    pub async fn wait_until_stored(&self, revision_id: RevisionId, timeout: Duration) {
+        wait_until("all nodes have stored the revision", timeout, || {
             let is_stored = self.nodes().all(|node| node.spec() == Some(revision_id));
             is_stored.then_some(())
         })
@@ -240,14 +240,14 @@ impl MemoryFleet {
 ///
 /// # Panics
 /// If that takes longer than `timeout`.
-pub async fn until<T>(condition: &str, timeout: Duration, mut probe: impl FnMut() -> Option<T>) -> T {
+pub async fn wait_until<T>(condition: &str, timeout: Duration, mut probe: impl FnMut() -> Option<T>) -> T {
     let started_at = Instant::now();
     loop {
         if let Some(value) = probe() {
             return value;
         }
         assert!(started_at.elapsed() < timeout, "timed out after {timeout:?} waiting until {condition}");
-        tokio::time::sleep(POLL).await;
+        tokio::time::sleep(POLL_INTERVAL).await;
     }
 }
 

@@ -30,30 +30,30 @@ pub struct MemoryNetwork {
 
 #[derive(Debug, Default)]
 struct Shared {
-    places: Mutex<HashMap<SocketAddr, Arc<Place>>>,
+    hosts: Mutex<HashMap<SocketAddr, Arc<Host>>>,
     /// Streams that were dropped during a partition. They stay open until it heals, so that their peers do not see the
     /// close.
-    limbo: Mutex<Vec<DuplexStream>>,
+    deferred_closes: Mutex<Vec<DuplexStream>>,
 }
 
 /// The process that listens at one address.
 #[derive(Debug)]
-struct Place {
+struct Host {
     identity: Identity,
     address: SocketAddr,
     incoming: mpsc::UnboundedSender<MemoryStream>,
     /// Cancelled when the process dies.
-    life: CancellationToken,
+    killed: CancellationToken,
     /// Hosts can communicate only if they are on the same side.
     side: AtomicUsize,
-    sent: AtomicU64,
+    bytes_sent: AtomicU64,
 }
 
 /// One direction of a connection between two hosts.
 #[derive(Debug)]
 pub(crate) struct Path {
-    from: Arc<Place>,
-    to: Arc<Place>,
+    from: Arc<Host>,
+    to: Arc<Host>,
     shared: Arc<Shared>,
 }
 
@@ -66,14 +66,14 @@ impl Path {
         }
     }
 
-    pub(crate) fn is_cut(&self) -> bool {
-        let side = |host: &Place| host.side.load(Ordering::Relaxed);
+    pub(crate) fn is_partitioned(&self) -> bool {
+        let side = |host: &Host| host.side.load(Ordering::Relaxed);
         side(&self.from) != side(&self.to)
     }
 
     /// Resolves when either process has died.
-    pub(crate) fn ended(&self) -> impl Future<Output = ()> + use<> {
-        let (from, to) = (self.from.life.clone(), self.to.life.clone());
+    pub(crate) fn either_killed(&self) -> impl Future<Output = ()> + use<> {
+        let (from, to) = (self.from.killed.clone(), self.to.killed.clone());
         async move {
             tokio::select! {
                 () = from.cancelled() => {}
@@ -82,12 +82,12 @@ impl Path {
         }
     }
 
-    pub(crate) fn count(&self, bytes: usize) {
-        self.from.sent.fetch_add(bytes as u64, Ordering::Relaxed);
+    pub(crate) fn record_sent(&self, bytes: usize) {
+        self.from.bytes_sent.fetch_add(bytes as u64, Ordering::Relaxed);
     }
 
-    pub(crate) fn keep_in_limbo(&self, stream: DuplexStream) {
-        lock(&self.shared.limbo).push(stream);
+    pub(crate) fn defer_close(&self, stream: DuplexStream) {
+        lock(&self.shared.deferred_closes).push(stream);
     }
 }
 
@@ -96,15 +96,15 @@ impl MemoryNetwork {
     /// and its incoming connections.
     pub fn listen(&self, identity: Identity, address: SocketAddr) -> (Arc<MemoryPort>, Incoming) {
         let (incoming, streams) = mpsc::unbounded_channel();
-        let host = Arc::new(Place {
+        let host = Arc::new(Host {
             identity,
             address,
             incoming,
-            life: CancellationToken::new(),
+            killed: CancellationToken::new(),
             side: AtomicUsize::new(0),
-            sent: AtomicU64::new(0),
+            bytes_sent: AtomicU64::new(0),
         });
-        lock(&self.shared.places).insert(address, Arc::clone(&host));
+        lock(&self.shared.hosts).insert(address, Arc::clone(&host));
         let port = MemoryPort {
             place: host,
             shared: Arc::clone(&self.shared),
@@ -114,15 +114,15 @@ impl MemoryNetwork {
 
     /// Kills the process at `address`: its connections are reset, and new ones are refused.
     pub fn kill(&self, address: SocketAddr) {
-        if let Some(host) = lock(&self.shared.places).remove(&address) {
-            host.life.cancel();
+        if let Some(host) = lock(&self.shared.hosts).remove(&address) {
+            host.killed.cancel();
         }
     }
 
     /// Moves `addresses` to `side` of a partition, which separates them from the hosts on all other sides. Hosts start
     /// on side 0.
-    pub fn cut_off(&self, addresses: &[SocketAddr], side: usize) {
-        let hosts = lock(&self.shared.places);
+    pub fn partition(&self, addresses: &[SocketAddr], side: usize) {
+        let hosts = lock(&self.shared.hosts);
         for host in addresses.iter().filter_map(|address| hosts.get(address)) {
             host.side.store(side, Ordering::Relaxed);
         }
@@ -130,19 +130,19 @@ impl MemoryNetwork {
 
     /// Heals all partitions. Connections that have lost data break, as if the peer had sent a TCP reset.
     pub fn heal(&self) {
-        for host in lock(&self.shared.places).values() {
+        for host in lock(&self.shared.hosts).values() {
             host.side.store(0, Ordering::Relaxed);
         }
-        let deferred = std::mem::take(&mut *lock(&self.shared.limbo));
+        let deferred = std::mem::take(&mut *lock(&self.shared.deferred_closes));
         drop(deferred);
     }
 
     /// Returns the total number of bytes sent by the processes that are still on the network.
-    pub fn sent(&self) -> u64 {
-        let hosts = lock(&self.shared.places);
+    pub fn bytes_sent(&self) -> u64 {
+        let hosts = lock(&self.shared.hosts);
         let sent = hosts
             .values()
-            .map(|host| host.sent.load(Ordering::Relaxed));
+            .map(|host| host.bytes_sent.load(Ordering::Relaxed));
         sent.sum()
     }
 }
@@ -150,14 +150,14 @@ impl MemoryNetwork {
 /// The [`Network`] through which one process opens connections.
 #[derive(Debug)]
 pub struct MemoryPort {
-    place: Arc<Place>,
+    place: Arc<Host>,
     shared: Arc<Shared>,
 }
 
 impl MemoryPort {
     async fn dial(&self, to: SocketAddr) -> Result<(MemoryStream, Identity), ConnectError> {
         let target = to.to_string();
-        let host = lock(&self.shared.places).get(&to).cloned();
+        let host = lock(&self.shared.hosts).get(&to).cloned();
         let Some(host) = host else {
             return Err(ConnectError::Refused { target });
         };
@@ -166,7 +166,7 @@ impl MemoryPort {
             to: Arc::clone(&host),
             shared: Arc::clone(&self.shared),
         };
-        if path.is_cut() {
+        if path.is_partitioned() {
             tokio::time::sleep(CONNECT_TIMEOUT).await;
             return Err(ConnectError::TimedOut { target });
         }
@@ -185,7 +185,7 @@ impl MemoryPort {
         }
     }
 
-    fn again(&self) -> Self {
+    fn duplicate(&self) -> Self {
         Self {
             place: Arc::clone(&self.place),
             shared: Arc::clone(&self.shared),
@@ -199,7 +199,7 @@ impl Network for MemoryPort {
         self.place.identity.clone()
     }
 
-    fn granted(&self) -> Vec<IpAddr> {
+    fn permitted_addresses(&self) -> Vec<IpAddr> {
         Vec::new()
     }
 
@@ -222,7 +222,7 @@ impl Network for MemoryPort {
     }
 
     fn connect_lazy(&self, address: SocketAddr, node: &NodeId) -> Result<Channel, ConnectError> {
-        let (port, node) = (Arc::new(self.again()), node.clone());
+        let (port, node) = (Arc::new(self.duplicate()), node.clone());
         let connector = service_fn(move |_: http::Uri| {
             let (port, node) = (Arc::clone(&port), node.clone());
             async move {

@@ -12,7 +12,7 @@ use tonic::transport::server::Connected;
 use crate::network::Path;
 
 /// The maximum number of bytes in flight in each direction.
-const BUFFER: usize = 64 * 1024;
+const BUFFER_SIZE: usize = 64 * 1024;
 
 /// One end of a connection. A write during a partition is discarded, and so are all later writes. If the process at
 /// either end dies, reads fail immediately.
@@ -21,7 +21,7 @@ pub struct MemoryStream {
     inner: Option<DuplexStream>,
     path: Arc<Path>,
     /// Resolves when the process at either end dies.
-    ended: Pin<Box<dyn Future<Output = ()> + Send>>,
+    closed: Pin<Box<dyn Future<Output = ()> + Send>>,
     caller: Caller,
     has_lost_bytes: bool,
 }
@@ -29,11 +29,11 @@ pub struct MemoryStream {
 impl MemoryStream {
     /// Returns the client and server ends of a connection along `path`. The server sees the client as `caller`.
     pub(crate) fn pair(path: Path, caller: &Caller) -> (Self, Self) {
-        let (client, server) = tokio::io::duplex(BUFFER);
+        let (client, server) = tokio::io::duplex(BUFFER_SIZE);
         let reverse_path = Arc::new(path.reversed());
         let new_stream = |inner, path: Arc<Path>| Self {
             inner: Some(inner),
-            ended: Box::pin(path.ended()),
+            closed: Box::pin(path.either_killed()),
             path,
             caller: caller.clone(),
             has_lost_bytes: false,
@@ -53,8 +53,8 @@ impl Drop for MemoryStream {
             return;
         };
         // The close must not reach the other end across a partition.
-        if self.has_lost_bytes || self.path.is_cut() {
-            self.path.keep_in_limbo(inner);
+        if self.has_lost_bytes || self.path.is_partitioned() {
+            self.path.defer_close(inner);
         }
     }
 }
@@ -65,7 +65,7 @@ impl AsyncRead for MemoryStream {
         context: &mut Context<'_>,
         buffer: &mut ReadBuf<'_>,
     ) -> Poll<io::Result<()>> {
-        if self.ended.as_mut().poll(context).is_ready() {
+        if self.closed.as_mut().poll(context).is_ready() {
             return Poll::Ready(Err(io::ErrorKind::ConnectionReset.into()));
         }
         self.inner()?.poll_read(context, buffer)
@@ -78,7 +78,7 @@ impl AsyncWrite for MemoryStream {
         context: &mut Context<'_>,
         bytes: &[u8],
     ) -> Poll<io::Result<usize>> {
-        if self.path.is_cut() {
+        if self.path.is_partitioned() {
             self.has_lost_bytes = true;
         }
         if self.has_lost_bytes {
@@ -86,7 +86,7 @@ impl AsyncWrite for MemoryStream {
         }
         let written = self.inner()?.poll_write(context, bytes);
         if let Poll::Ready(Ok(count)) = &written {
-            self.path.count(*count);
+            self.path.record_sent(*count);
         }
         written
     }
@@ -96,7 +96,7 @@ impl AsyncWrite for MemoryStream {
     }
 
     fn poll_shutdown(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<io::Result<()>> {
-        if self.has_lost_bytes || self.path.is_cut() {
+        if self.has_lost_bytes || self.path.is_partitioned() {
             return Poll::Ready(Ok(()));
         }
         self.inner()?.poll_shutdown(context)

@@ -8,13 +8,13 @@ use std::time::Duration;
 
 use hafleet_cluster::Timing;
 use hafleet_memory::MemoryFleet;
-use hafleet_memory::fleet::until;
+use hafleet_memory::fleet::wait_until;
 use hafleet_model::NodeId;
 use tokio::runtime::{Builder, Handle};
 
 const SIZE: usize = 30;
 /// Generous, because other tests may be loading the machine.
-const LIMIT: Duration = Duration::from_secs(60);
+const TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Returns the distinct leaders that the nodes report.
 fn leaders(fleet: &MemoryFleet) -> BTreeSet<Option<NodeId>> {
@@ -28,9 +28,9 @@ fn leaders(fleet: &MemoryFleet) -> BTreeSet<Option<NodeId>> {
 /// convergence.
 async fn write(fleet: &MemoryFleet, body: &str) {
     for _ in 0..10 {
-        let leader = fleet.until_whole(LIMIT).await;
+        let leader = fleet.wait_until_converged(TIMEOUT).await;
         if let Ok(receipt) = fleet.write(leader, body).await {
-            fleet.until_stored(receipt.header.stamp, LIMIT).await;
+            fleet.wait_until_stored(receipt.header.stamp, TIMEOUT).await;
             return;
         }
     }
@@ -42,12 +42,12 @@ async fn run() {
     write(&fleet, "# everyone has this\n").await;
 
     let id = fleet.kill(SIZE);
-    fleet.until_noticed(&id, LIMIT).await;
+    fleet.wait_until_failure_detected(&id, TIMEOUT).await;
     fleet.start_node(SIZE).await;
     write(&fleet, "# and this, who was away included\n").await;
 
     // Partition a third of the fleet, including the leader.
-    let leader = fleet.until_whole(LIMIT).await;
+    let leader = fleet.wait_until_converged(TIMEOUT).await;
     let minority: Vec<usize> = (1..=SIZE)
         .filter(|number| number % 3 == leader % 3)
         .collect();
@@ -56,8 +56,8 @@ async fn run() {
         .map(|number| fleet.node(*number).address)
         .collect();
     let leader = fleet.node(leader).id.clone();
-    fleet.network().cut_off(&addresses, 1);
-    until("the majority has elected a new leader", LIMIT, || {
+    fleet.network().partition(&addresses, 1);
+    wait_until("the majority has elected a new leader", TIMEOUT, || {
         let majority = fleet
             .nodes()
             .filter(|node| !addresses.contains(&node.address));
@@ -68,12 +68,12 @@ async fn run() {
     .await;
     assert!(leaders(&fleet).contains(&Some(leader)), "the minority should still follow the old leader");
     fleet.network().heal();
-    fleet.until_whole(LIMIT).await;
+    fleet.wait_until_converged(TIMEOUT).await;
     assert_eq!(leaders(&fleet).len(), 1);
     write(&fleet, "# and this, on both sides\n").await;
 
-    fleet.end();
-    until("all tasks have stopped", LIMIT, || {
+    fleet.kill_all();
+    wait_until("all tasks have stopped", TIMEOUT, || {
         (Handle::current().metrics().num_alive_tasks() == 0).then_some(())
     })
     .await;

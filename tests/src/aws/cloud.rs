@@ -3,25 +3,25 @@
 use std::net::{IpAddr, Ipv4Addr};
 use std::sync::Arc;
 
-use super::gate::{Fault, Gate};
-use super::moto::{KEY, Moto, texts};
+use super::fault_proxy::{AwsFault, FaultProxy};
+use super::moto::{ACCESS_KEY_ID, Moto, element_texts};
 
 /// The default region.
 pub const REGION: &str = "eu-west-1";
 
 /// An AMI that moto has in every region.
-const IMAGE: &str = "ami-12c6146b";
+const IMAGE_ID: &str = "ami-12c6146b";
 
 /// Mock EC2 and Auto Scaling services at [`MockAws::endpoint`]. The helper methods bypass the fault proxy.
 #[derive(Debug)]
-pub struct Cloud {
+pub struct MockAws {
     moto: Arc<Moto>,
-    gate: Gate,
+    proxy: FaultProxy,
 }
 
-impl Cloud {
+impl MockAws {
     /// The ranges of instances' private addresses: without a subnet, and in the default subnets.
-    pub const RANGES: [&str; 2] = ["10.0.0.0/8", "172.31.0.0/16"];
+    pub const PRIVATE_RANGES: [&str; 2] = ["10.0.0.0/8", "172.31.0.0/16"];
 
     /// Starts the services on loopback, with no instances.
     ///
@@ -37,41 +37,41 @@ impl Cloud {
     /// Panics if moto fails to start or `address` is not local.
     pub fn start_at(address: IpAddr) -> Self {
         let moto = Arc::new(Moto::start(&[]));
-        let proxy = Gate::at(address, moto.address());
-        Self { moto, gate: proxy }
+        let proxy = FaultProxy::start_at(address, moto.address());
+        Self { moto, proxy }
     }
 
     /// Returns a handle to the same services with a separate proxy, which can fail independently.
-    pub fn beside(&self) -> Self {
+    pub fn with_separate_proxy(&self) -> Self {
         Self {
-            gate: Gate::before(self.moto.address()),
+            proxy: FaultProxy::start(self.moto.address()),
             moto: Arc::clone(&self.moto),
         }
     }
 
     /// Returns this cloud's Route 53.
-    pub fn dns(&self) -> super::Dns {
-        super::Dns::of(Arc::clone(&self.moto))
+    pub fn route53(&self) -> super::MockRoute53 {
+        super::MockRoute53::from_moto(Arc::clone(&self.moto))
     }
 
     /// Starts an additional proxy on `address`, for use by a single client.
     ///
     /// # Panics
     /// Panics if `address` is not local.
-    pub fn gate_at(&self, address: IpAddr) -> Gate {
-        Gate::at(address, self.moto.address())
+    pub fn start_proxy_at(&self, address: IpAddr) -> FaultProxy {
+        FaultProxy::start_at(address, self.moto.address())
     }
 
     /// Returns the value for `AWS_ENDPOINT_URL`.
     pub fn endpoint(&self) -> String {
-        self.gate.endpoint()
+        self.proxy.endpoint()
     }
 
     /// Returns the environment variables that direct an AWS client to this mock and away from the real AWS.
     pub fn environment(&self) -> [(String, String); 5] {
         let environment = [
             ("AWS_ENDPOINT_URL", self.endpoint()),
-            ("AWS_ACCESS_KEY_ID", KEY.to_owned()),
+            ("AWS_ACCESS_KEY_ID", ACCESS_KEY_ID.to_owned()),
             ("AWS_SECRET_ACCESS_KEY", "nobody checks it".to_owned()),
             ("AWS_REGION", REGION.to_owned()),
             ("AWS_EC2_METADATA_DISABLED", "true".to_owned()),
@@ -80,8 +80,8 @@ impl Cloud {
     }
 
     /// Returns the proxy, to inject faults and inspect calls.
-    pub fn gate(&self) -> &Gate {
-        &self.gate
+    pub fn proxy(&self) -> &FaultProxy {
+        &self.proxy
     }
 
     /// Returns the moto server, for calls that have no helper here.
@@ -90,41 +90,41 @@ impl Cloud {
     }
 
     /// Makes the endpoint unreachable.
-    pub fn break_down(&self) {
-        self.gate.set(Fault::Down);
+    pub fn start_outage(&self) {
+        self.proxy.set_fault(AwsFault::Down);
     }
 
     /// Clears any injected fault.
-    pub fn mend(&self) {
-        self.gate.set(Fault::None);
+    pub fn clear_fault(&self) {
+        self.proxy.set_fault(AwsFault::None);
     }
 
     /// Creates a security group and returns its ID.
-    pub fn add_group(&self, name: &str) -> String {
-        self.add_group_in(REGION, name)
+    pub fn add_security_group(&self, name: &str) -> String {
+        self.add_security_group_in(REGION, name)
     }
 
     /// Creates a security group in `region` and returns its ID.
-    pub fn add_group_in(&self, region: &str, name: &str) -> String {
+    pub fn add_security_group_in(&self, region: &str, name: &str) -> String {
         let parameters = [
             ("Action", "CreateSecurityGroup"),
             ("GroupName", name),
             ("GroupDescription", name),
         ];
-        one(&self.moto.call(region, "ec2", &parameters), "groupId")
+        first_element_text(&self.moto.call(region, "ec2", &parameters), "groupId")
     }
 
     /// Launches an instance with `tags` in the security group with the ID `group`, and returns the instance ID.
-    pub fn add(&self, group: &str, tags: &[(&str, &str)]) -> String {
-        self.add_in(REGION, group, tags)
+    pub fn launch_instance(&self, group: &str, tags: &[(&str, &str)]) -> String {
+        self.launch_instance_in(REGION, group, tags)
     }
 
     /// Like [`Self::launch_instance`], but in `region`.
-    pub fn add_in(&self, region: &str, group: &str, tags: &[(&str, &str)]) -> String {
+    pub fn launch_instance_in(&self, region: &str, group: &str, tags: &[(&str, &str)]) -> String {
         let zone = format!("{region}a");
         let mut parameters = vec![
             ("Action".to_owned(), "RunInstances".to_owned()),
-            ("ImageId".to_owned(), IMAGE.to_owned()),
+            ("ImageId".to_owned(), IMAGE_ID.to_owned()),
             ("MinCount".to_owned(), "1".to_owned()),
             ("MaxCount".to_owned(), "1".to_owned()),
             ("SecurityGroupId.1".to_owned(), group.to_owned()),
@@ -139,19 +139,19 @@ impl Cloud {
             parameters.push((format!("{tag}.Key"), (*name).to_owned()));
             parameters.push((format!("{tag}.Value"), (*value).to_owned()));
         }
-        one(&self.call(region, "ec2", &parameters), "instanceId")
+        first_element_text(&self.call(region, "ec2", &parameters), "instanceId")
     }
 
-    pub fn remove(&self, ids: &[&str]) {
-        self.on_instances("TerminateInstances", ids);
+    pub fn terminate_instances(&self, ids: &[&str]) {
+        self.call_for_instances("TerminateInstances", ids);
     }
 
-    pub fn stop(&self, ids: &[&str]) {
-        self.on_instances("StopInstances", ids);
+    pub fn stop_instances(&self, ids: &[&str]) {
+        self.call_for_instances("StopInstances", ids);
     }
 
     /// Adds or overwrites a tag of an instance.
-    pub fn change(&self, id: &str, tag: &str, value: &str) {
+    pub fn set_tag(&self, id: &str, tag: &str, value: &str) {
         let parameters = [
             ("Action", "CreateTags"),
             ("ResourceId.1", id),
@@ -163,7 +163,7 @@ impl Cloud {
 
     pub fn private_ip(&self, id: &str) -> String {
         let parameters = [("Action", "DescribeInstances"), ("InstanceId.1", id)];
-        one(
+        first_element_text(
             &self.moto.call(REGION, "ec2", &parameters),
             "privateIpAddress",
         )
@@ -172,11 +172,11 @@ impl Cloud {
     /// Creates an Auto Scaling group and a security group, both called `name`, and returns the IDs of the instances.
     pub fn add_auto_scaling_group(&self, name: &str, instances: u32) -> Vec<String> {
         let size = instances.to_string();
-        let security_group = self.add_group(name);
+        let security_group = self.add_security_group(name);
         let launch = [
             ("Action", "CreateLaunchConfiguration"),
             ("LaunchConfigurationName", name),
-            ("ImageId", IMAGE),
+            ("ImageId", IMAGE_ID),
             ("InstanceType", "t2.micro"),
             ("SecurityGroups.member.1", &security_group),
         ];
@@ -196,14 +196,14 @@ impl Cloud {
             ("Action", "DescribeAutoScalingGroups"),
             ("AutoScalingGroupNames.member.1", name),
         ];
-        texts(
+        element_texts(
             &self.moto.call(REGION, "autoscaling", &parameters),
             "InstanceId",
         )
     }
 
     /// Moves an instance of an Auto Scaling group to the Standby state.
-    pub fn set_aside(&self, group: &str, id: &str) {
+    pub fn enter_standby(&self, group: &str, id: &str) {
         let parameters = [
             ("Action", "EnterStandby"),
             ("AutoScalingGroupName", group),
@@ -214,24 +214,24 @@ impl Cloud {
     }
 
     /// Moves an instance of an Auto Scaling group to its warm pool.
-    pub fn warm(&self, id: &str) {
-        self.change(id, "test:warmed", "yes");
+    pub fn move_to_warm_pool(&self, id: &str) {
+        self.set_tag(id, "test:warmed", "yes");
     }
 
     /// Launches a Spot Instance in the security group `default`, and returns its ID.
-    pub fn add_spot(&self) -> String {
+    pub fn launch_spot_instance(&self) -> String {
         let parameters = [
             ("Action", "RequestSpotInstances"),
             ("InstanceCount", "1"),
-            ("LaunchSpecification.ImageId", IMAGE),
+            ("LaunchSpecification.ImageId", IMAGE_ID),
             ("LaunchSpecification.InstanceType", "t2.micro"),
         ];
-        one(&self.moto.call(REGION, "ec2", &parameters), "instanceId")
+        first_element_text(&self.moto.call(REGION, "ec2", &parameters), "instanceId")
     }
 
     /// Marks a Spot Instance as about to be interrupted.
-    pub fn interrupt(&self, id: &str) {
-        self.change(id, "test:interrupted", "yes");
+    pub fn interrupt_spot_instance(&self, id: &str) {
+        self.set_tag(id, "test:interrupted", "yes");
     }
 
     /// Launches an instance in the security group `default` of another account. Returns the ARN of a role in that
@@ -243,18 +243,18 @@ impl Cloud {
             ("RoleArn", role.as_str()),
             ("RoleSessionName", "test"),
         ];
-        let key = one(&self.moto.call(REGION, "sts", &assume), "AccessKeyId");
+        let key = first_element_text(&self.moto.call(REGION, "sts", &assume), "AccessKeyId");
         let run = [
             ("Action", "RunInstances"),
-            ("ImageId", IMAGE),
+            ("ImageId", IMAGE_ID),
             ("MinCount", "1"),
             ("MaxCount", "1"),
         ];
         let response = self.moto.call_as(&key, REGION, "ec2", &run);
-        (role, one(&response, "instanceId"))
+        (role, first_element_text(&response, "instanceId"))
     }
 
-    fn on_instances(&self, action: &str, ids: &[&str]) {
+    fn call_for_instances(&self, action: &str, ids: &[&str]) {
         let mut parameters = vec![("Action".to_owned(), action.to_owned())];
         let numbered = (1..).zip(ids);
         parameters.extend(
@@ -273,7 +273,7 @@ impl Cloud {
 }
 
 /// Returns the text of the first element called `name`.
-pub(super) fn one(xml: &str, name: &str) -> String {
-    let mut elements = texts(xml, name).into_iter();
+pub(super) fn first_element_text(xml: &str, name: &str) -> String {
+    let mut elements = element_texts(xml, name).into_iter();
     elements.next().unwrap_or_else(|| panic!("no {name} in {xml}"))
 }

@@ -5,12 +5,12 @@ use std::net::{SocketAddr, TcpStream};
 use std::time::Duration;
 
 /// The read timeout. It is long because moto compiles its routes on the first request.
-const SILENCE: Duration = Duration::from_secs(60);
+const READ_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// An HTTP request or response.
 #[derive(Debug, Clone, Default)]
 pub(super) struct Message {
-    pub(super) first: String,
+    pub(super) start_line: String,
     pub(super) headers: Vec<String>,
     pub(super) body: Vec<u8>,
 }
@@ -19,7 +19,7 @@ impl Message {
     /// Reads a message, or returns `None` if the peer has closed the connection.
     pub(super) fn read(reader: &mut BufReader<TcpStream>) -> io::Result<Option<Self>> {
         let mut message = Self::default();
-        if reader.read_line(&mut message.first)? == 0 {
+        if reader.read_line(&mut message.start_line)? == 0 {
             return Ok(None);
         }
         loop {
@@ -46,11 +46,11 @@ impl Message {
 
     /// Writes the message with a `Content-Length` header.
     pub(super) fn write(&self, stream: &mut TcpStream) -> io::Result<()> {
-        self.write_part(stream, self.body.len())
+        self.write_truncated(stream, self.body.len())
     }
 
     /// Writes only `body_len` bytes of the body, but announces its full length.
-    pub(super) fn write_part(&self, stream: &mut TcpStream, body_len: usize) -> io::Result<()> {
+    pub(super) fn write_truncated(&self, stream: &mut TcpStream, body_len: usize) -> io::Result<()> {
         let length = format!("Content-Length: {}", self.body.len());
         self.write_with(stream, &length, body_len)
     }
@@ -61,7 +61,7 @@ impl Message {
     }
 
     fn write_with(&self, stream: &mut TcpStream, framing_header: &str, body_len: usize) -> io::Result<()> {
-        let mut bytes = format!("{}\r\n", self.first.trim_end());
+        let mut bytes = format!("{}\r\n", self.start_line.trim_end());
         let is_hop_by_hop = |header: &&String| {
             let name = header.split(':').next().unwrap_or_default();
             ["content-length", "connection", "transfer-encoding"]
@@ -83,7 +83,7 @@ impl Message {
 /// Sends `request` on a new connection and reads the response.
 pub(super) fn exchange(server: SocketAddr, request: &Message) -> io::Result<Message> {
     let mut stream = TcpStream::connect(server)?;
-    stream.set_read_timeout(Some(SILENCE))?;
+    stream.set_read_timeout(Some(READ_TIMEOUT))?;
     request.write(&mut stream)?;
     let response = Message::read(&mut BufReader::new(stream))?;
     response.ok_or_else(|| io::ErrorKind::UnexpectedEof.into())

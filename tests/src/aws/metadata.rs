@@ -13,7 +13,7 @@ const TOKEN: &str = "a-token-of-the-tests";
 /// A metadata service whose responses depend on the client's address. Its threads run until the process exits.
 #[derive(Debug, Clone)]
 pub struct InstanceMetadata {
-    told: Arc<Mutex<BTreeMap<(IpAddr, String), String>>>,
+    values: Arc<Mutex<BTreeMap<(IpAddr, String), String>>>,
     endpoint: String,
 }
 
@@ -22,7 +22,7 @@ impl InstanceMetadata {
     ///
     /// # Panics
     /// Panics if `address` is not local.
-    pub fn door_at(address: IpAddr) -> TcpListener {
+    pub fn bind(address: IpAddr) -> TcpListener {
         TcpListener::bind((address, 0)).expect("an ephemeral port should be free")
     }
 
@@ -30,17 +30,17 @@ impl InstanceMetadata {
     ///
     /// # Panics
     /// Panics if the listener has no local address.
-    pub fn open(listener: TcpListener) -> Self {
+    pub fn serve(listener: TcpListener) -> Self {
         let address = listener.local_addr().expect("listener should have a local address");
         let values = Arc::default();
         let service = Self {
-            told: Arc::clone(&values),
+            values: Arc::clone(&values),
             endpoint: format!("http://{address}"),
         };
         std::thread::spawn(move || {
             for connection in listener.incoming().flatten() {
                 let values = Arc::clone(&values);
-                std::thread::spawn(move || serve(connection, &values));
+                std::thread::spawn(move || serve_connection(connection, &values));
             }
         });
         service
@@ -52,48 +52,48 @@ impl InstanceMetadata {
     }
 
     /// Sets the value of `category`, such as `public-ipv4`, for the machine at `client`.
-    pub fn tell(&self, client: impl Into<IpAddr>, category: &str, value: &str) {
+    pub fn set_value(&self, client: impl Into<IpAddr>, category: &str, value: &str) {
         let key = (client.into(), category.to_owned());
-        told(&self.told).insert(key, value.to_owned());
+        lock_values(&self.values).insert(key, value.to_owned());
     }
 
     /// Removes `category` for the machine at `client`.
-    pub fn forget(&self, client: impl Into<IpAddr>, category: &str) {
-        told(&self.told).remove(&(client.into(), category.to_owned()));
+    pub fn remove_value(&self, client: impl Into<IpAddr>, category: &str) {
+        lock_values(&self.values).remove(&(client.into(), category.to_owned()));
     }
 }
 
-type Told = BTreeMap<(IpAddr, String), String>;
+type MetadataValues = BTreeMap<(IpAddr, String), String>;
 
-fn told(values: &Mutex<Told>) -> MutexGuard<'_, Told> {
+fn lock_values(values: &Mutex<MetadataValues>) -> MutexGuard<'_, MetadataValues> {
     values.lock().expect("mutex should not be poisoned")
 }
 
 /// Serves one connection: a `PUT` returns a token, and a `GET` with that token returns a category (Amazon EC2 User
 /// Guide, "Use the Instance Metadata Service to access instance metadata").
-fn serve(mut connection: TcpStream, values: &Mutex<Told>) -> io::Result<()> {
+fn serve_connection(mut connection: TcpStream, values: &Mutex<MetadataValues>) -> io::Result<()> {
     let client = connection.peer_addr()?.ip();
     let mut requests = BufReader::new(connection.try_clone()?);
     while let Some(request) = Message::read(&mut requests)? {
-        let mut tokens = request.first.split(' ');
+        let mut tokens = request.start_line.split(' ');
         let (method, path) = (tokens.next(), tokens.next().unwrap_or_default());
         let has_token = request.header("x-aws-ec2-metadata-token") == Some(TOKEN);
         let category = path.strip_prefix("/latest/meta-data/").unwrap_or_default();
-        let value = told(values).get(&(client, category.to_owned())).cloned();
+        let value = lock_values(values).get(&(client, category.to_owned())).cloned();
         let response = match (method, value) {
-            (Some("PUT"), _) if path == "/latest/api/token" => answer(200, TOKEN),
-            (Some("GET"), _) if !has_token => answer(401, ""),
-            (Some("GET"), Some(value)) => answer(200, &value),
-            _ => answer(404, ""),
+            (Some("PUT"), _) if path == "/latest/api/token" => text_response(200, TOKEN),
+            (Some("GET"), _) if !has_token => text_response(401, ""),
+            (Some("GET"), Some(value)) => text_response(200, &value),
+            _ => text_response(404, ""),
         };
         response.write(&mut connection)?;
     }
     Ok(())
 }
 
-fn answer(status: u16, body: &str) -> Message {
+fn text_response(status: u16, body: &str) -> Message {
     Message {
-        first: format!("HTTP/1.1 {status} Said"),
+        start_line: format!("HTTP/1.1 {status} Said"),
         headers: vec![
             "Content-Type: text/plain".to_owned(),
             "x-aws-ec2-metadata-token-ttl-seconds: 21600".to_owned(),

@@ -11,19 +11,19 @@
 //! - [`BulkInstanceServer`]: lists more instances than moto can in reasonable time.
 
 mod cloud;
-mod elastic;
-mod gate;
+mod elastic_ip;
+mod fault_proxy;
 mod http;
-mod many;
+mod bulk_instances;
 mod metadata;
 mod moto;
 mod route53;
-mod witness;
+mod recorder;
 
-pub use cloud::{Cloud, REGION};
-pub use gate::{Call, Fault, Gate};
-pub use many::ManyInstances;
+pub use cloud::{MockAws, REGION};
+pub use fault_proxy::{RecordedCall, AwsFault, FaultProxy};
+pub use bulk_instances::BulkInstanceServer;
 pub use metadata::InstanceMetadata;
-pub use moto::{KEY, Moto};
-pub use route53::{Dns, Set};
-pub use witness::{Batch, Changed, Passage, Witness};
+pub use moto::{ACCESS_KEY_ID, Moto};
+pub use route53::{MockRoute53, Route53RecordSet};
+pub use recorder::{RecordedBatch, RecordedChange, ForwardingMode, Route53Recorder};

@@ -9,11 +9,11 @@ use std::process::{Child, Command, Stdio};
 use super::http::{self, Message};
 
 /// The access key ID for calls without a role. moto maps any key of this length to its default account.
-pub const KEY: &str = "AKIAHAFLEETTESTS0000";
+pub const ACCESS_KEY_ID: &str = "AKIAHAFLEETTESTS0000";
 
 /// A Python wrapper that runs the given server script until its standard input closes, so that a killed test leaves no
 /// server behind.
-const SERVER: &str = "\
+const LAUNCHER_SCRIPT: &str = "\
 import os, runpy, sys, threading
 threading.Thread(target=lambda: (sys.stdin.read(), os._exit(0)), daemon=True).start()
 script = sys.argv[1]
@@ -37,13 +37,13 @@ impl Moto {
     /// # Panics
     /// Panics, with installation instructions, if moto is missing or fails to start.
     pub fn start(settings: &[(&str, &str)]) -> Self {
-        let script = in_repository("tests/python/strict_moto_server.py").expect("strict_moto_server.py should exist");
+        let script = find_in_repository("tests/python/strict_moto_server.py").expect("strict_moto_server.py should exist");
         let mut command = Command::new(python());
-        command.args(["-u", "-c", SERVER]).arg(script);
-        Self::running(command.envs(settings.iter().copied()))
+        command.args(["-u", "-c", LAUNCHER_SCRIPT]).arg(script);
+        Self::spawn(command.envs(settings.iter().copied()))
     }
 
-    fn running(command: &mut Command) -> Self {
+    fn spawn(command: &mut Command) -> Self {
         let python = command.get_program().to_owned();
         let mut child = command
             .env("MOTO_ALLOW_NONEXISTENT_REGION", "true")
@@ -81,7 +81,7 @@ impl Moto {
     /// # Panics
     /// Panics if moto rejects the call.
     pub fn call(&self, region: &str, service: &str, parameters: &[(&str, &str)]) -> String {
-        self.call_as(KEY, region, service, parameters)
+        self.call_as(ACCESS_KEY_ID, region, service, parameters)
     }
 
     /// Like [`Self::call`], but with the access key `key`, such as one from `AssumeRole`.
@@ -100,11 +100,11 @@ impl Moto {
         let version = ("Version", version);
         let all_parameters = parameters.iter().chain([&version]);
         let form: Vec<_> = all_parameters
-            .map(|(name, value)| format!("{name}={}", encoded(value)))
+            .map(|(name, value)| format!("{name}={}", percent_encode(value)))
             .collect();
         let scope = format!("{key}/20260101/{region}/{service}/aws4_request");
         let request = Message {
-            first: "POST / HTTP/1.1".to_owned(),
+            start_line: "POST / HTTP/1.1".to_owned(),
             headers: vec![
                 format!("Host: {service}.{region}.amazonaws.com"),
                 "Content-Type: application/x-www-form-urlencoded; charset=utf-8".to_owned(),
@@ -116,7 +116,7 @@ impl Moto {
         };
         let response = http::exchange(self.address, &request).expect("moto should respond");
         let body = String::from_utf8_lossy(&response.body).into_owned();
-        assert!(response.first.contains(" 200 "), "{parameters:?}: {body}");
+        assert!(response.start_line.contains(" 200 "), "{parameters:?}: {body}");
         body
     }
 }
@@ -129,7 +129,7 @@ impl Drop for Moto {
 }
 
 /// Returns the text of each element called `name` in `xml`, in order.
-pub(super) fn texts(xml: &str, name: &str) -> Vec<String> {
+pub(super) fn element_texts(xml: &str, name: &str) -> Vec<String> {
     let (open, close) = (format!("<{name}>"), format!("</{name}>"));
     xml.split(&open)
         .skip(1)
@@ -137,7 +137,7 @@ pub(super) fn texts(xml: &str, name: &str) -> Vec<String> {
         .collect()
 }
 
-fn encoded(text: &str) -> String {
+fn percent_encode(text: &str) -> String {
     let is_unreserved = |byte: u8| byte.is_ascii_alphanumeric() || b"-_.~".contains(&byte);
     text.bytes()
         .map(|byte| match is_unreserved(byte) {
@@ -151,12 +151,12 @@ fn encoded(text: &str) -> String {
 fn python() -> PathBuf {
     let configured = env::var_os("HAFLEET_PYTHON").map(PathBuf::from);
     configured
-        .or_else(|| in_repository(".tools/venv/bin/python"))
+        .or_else(|| find_in_repository(".tools/venv/bin/python"))
         .unwrap_or_else(|| "python3".into())
 }
 
 /// Finds a file by its path from the repository root, whichever crate includes this module.
-fn in_repository(path: &str) -> Option<PathBuf> {
+fn find_in_repository(path: &str) -> Option<PathBuf> {
     let roots = Path::new(env!("CARGO_MANIFEST_DIR")).ancestors();
     let mut candidates = roots.map(|root| root.join(path));
     candidates.find(|candidate| candidate.is_file())

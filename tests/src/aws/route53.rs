@@ -4,30 +4,30 @@ use std::collections::BTreeMap;
 use std::net::IpAddr;
 use std::sync::Arc;
 
-use super::gate::{Fault, Gate};
+use super::fault_proxy::{AwsFault, FaultProxy};
 use super::http::{self, Message};
-use super::moto::{KEY, Moto, texts};
+use super::moto::{ACCESS_KEY_ID, Moto, element_texts};
 
 /// A mock Route 53 at [`MockRoute53::endpoint`]. The helper methods bypass the fault proxy.
 #[derive(Debug)]
-pub struct Dns {
+pub struct MockRoute53 {
     moto: Arc<Moto>,
-    gate: Gate,
+    proxy: FaultProxy,
 }
 
 /// A resource record set in a hosted zone.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Set {
+pub struct Route53RecordSet {
     /// The name, with a trailing dot.
     pub name: String,
-    pub kind: String,
+    pub record_type: String,
     /// The `SetIdentifier`, which is empty with simple routing.
     pub identifier: String,
     pub weight: Option<u8>,
     pub values: Vec<String>,
 }
 
-impl Dns {
+impl MockRoute53 {
     /// Starts the service on `address`, with no zones.
     ///
     /// # Panics
@@ -42,29 +42,29 @@ impl Dns {
     /// Panics if moto fails to start or `address` is not local.
     pub fn start_with(address: IpAddr, settings: &[(&str, &str)]) -> Self {
         let moto = Arc::new(Moto::start(settings));
-        let proxy = Gate::at(address, moto.address());
-        Self { moto, gate: proxy }
+        let proxy = FaultProxy::start_at(address, moto.address());
+        Self { moto, proxy }
     }
 
     /// Returns the Route 53 service of a moto that is already running.
-    pub(super) fn of(moto: Arc<Moto>) -> Self {
-        let proxy = Gate::before(moto.address());
-        Self { moto, gate: proxy }
+    pub(super) fn from_moto(moto: Arc<Moto>) -> Self {
+        let proxy = FaultProxy::start(moto.address());
+        Self { moto, proxy }
     }
 
     /// Returns the value for `AWS_ENDPOINT_URL`.
     pub fn endpoint(&self) -> String {
-        self.gate.endpoint()
+        self.proxy.endpoint()
     }
 
     /// Makes the endpoint unreachable.
-    pub fn break_down(&self) {
-        self.gate.set(Fault::Down);
+    pub fn start_outage(&self) {
+        self.proxy.set_fault(AwsFault::Down);
     }
 
     /// Clears any injected fault.
-    pub fn mend(&self) {
-        self.gate.set(Fault::None);
+    pub fn clear_fault(&self) {
+        self.proxy.set_fault(AwsFault::None);
     }
 
     /// Creates a hosted zone and returns its ID.
@@ -76,7 +76,7 @@ impl Dns {
             "<CreateHostedZoneRequest><Name>{name}</Name><CallerReference>{name}</CallerReference></CreateHostedZoneRequest>"
         );
         let response = self.call("POST", "/2013-04-01/hostedzone", &body);
-        let id = texts(&response, "Id").into_iter().next();
+        let id = element_texts(&response, "Id").into_iter().next();
         let id = id.unwrap_or_else(|| panic!("no id in {response}"));
         id.trim_start_matches("/hostedzone/").to_owned()
     }
@@ -85,7 +85,7 @@ impl Dns {
     ///
     /// # Panics
     /// Panics if the call is rejected.
-    pub fn add(&self, zone: &str, name: &str, value: &str) {
+    pub fn add_a_record(&self, zone: &str, name: &str, value: &str) {
         let body = format!(
             "<ChangeResourceRecordSetsRequest><ChangeBatch><Changes><Change><Action>CREATE</Action><ResourceRecordSet>\
              <Name>{name}</Name><Type>A</Type><TTL>60</TTL><ResourceRecords><ResourceRecord><Value>{value}</Value>\
@@ -102,9 +102,9 @@ impl Dns {
     /// Panics if there is no ownership record or the call is rejected.
     pub fn rewrite_ownership(&self, zone: &str, name: &str, rewrite: impl Fn(&str) -> String) {
         let record = format!("_hafleet.{name}.");
-        let sets = self.sets(zone).into_iter();
+        let sets = self.record_sets(zone).into_iter();
         let mut values = sets
-            .filter(|set| set.kind == "TXT" && set.name == record)
+            .filter(|set| set.record_type == "TXT" && set.name == record)
             .flat_map(|set| set.values);
         let old_value = values.next().expect("name should have an ownership record");
         let old_value = old_value.replace("&quot;", "\"");
@@ -132,28 +132,28 @@ impl Dns {
     ///
     /// # Panics
     /// Panics if the call fails.
-    pub fn sets(&self, zone: &str) -> Vec<Set> {
+    pub fn record_sets(&self, zone: &str) -> Vec<Route53RecordSet> {
         let path = format!("/2013-04-01/hostedzone/{zone}/rrset");
         let response = self.call("GET", &path, "");
-        let sets = texts(&response, "ResourceRecordSet");
+        let sets = element_texts(&response, "ResourceRecordSet");
         let sets = sets.iter().map(|set| {
-            let first = |name: &str| texts(set, name).into_iter().next();
-            Set {
+            let first = |name: &str| element_texts(set, name).into_iter().next();
+            Route53RecordSet {
                 name: first("Name").unwrap_or_default(),
-                kind: first("Type").unwrap_or_default(),
+                record_type: first("Type").unwrap_or_default(),
                 identifier: first("SetIdentifier").unwrap_or_default(),
                 weight: first("Weight").and_then(|weight| weight.parse().ok()),
-                values: texts(set, "Value"),
+                values: element_texts(set, "Value"),
             }
         });
-        sets.filter(|set| !["NS", "SOA"].contains(&set.kind.as_str()))
+        sets.filter(|set| !["NS", "SOA"].contains(&set.record_type.as_str()))
             .collect()
     }
 
     /// Returns the sorted A records of `name`.
     pub fn addresses(&self, zone: &str, name: &str) -> Vec<String> {
-        let sets = self.sets(zone).into_iter();
-        let sets = sets.filter(|set| set.kind == "A" && set.name == format!("{name}."));
+        let sets = self.record_sets(zone).into_iter();
+        let sets = sets.filter(|set| set.record_type == "A" && set.name == format!("{name}."));
         let mut values: Vec<_> = sets.flat_map(|set| set.values).collect();
         values.sort();
         values
@@ -163,9 +163,9 @@ impl Dns {
     /// no such record.
     pub fn ownership(&self, zone: &str, name: &str) -> BTreeMap<String, String> {
         let record = format!("_hafleet.{name}.");
-        let sets = self.sets(zone).into_iter();
+        let sets = self.record_sets(zone).into_iter();
         let value = sets
-            .filter(|set| set.kind == "TXT" && set.name == record)
+            .filter(|set| set.record_type == "TXT" && set.name == record)
             .find_map(|set| set.values.into_iter().next())
             .unwrap_or_default()
             .replace("&quot;", "\"");
@@ -177,9 +177,9 @@ impl Dns {
     }
 
     fn call(&self, method: &str, path: &str, body: &str) -> String {
-        let scope = format!("{KEY}/20260101/us-east-1/route53/aws4_request");
+        let scope = format!("{ACCESS_KEY_ID}/20260101/us-east-1/route53/aws4_request");
         let request = Message {
-            first: format!("{method} {path} HTTP/1.1"),
+            start_line: format!("{method} {path} HTTP/1.1"),
             headers: vec![
                 "Host: route53.amazonaws.com".to_owned(),
                 "Content-Type: text/xml".to_owned(),
@@ -193,8 +193,8 @@ impl Dns {
         let text = String::from_utf8_lossy(&response.body).into_owned();
         let is_success = [" 200 ", " 201 "]
             .iter()
-            .any(|code| response.first.contains(code));
-        assert!(is_success, "{path}: {}: {text}", response.first);
+            .any(|code| response.start_line.contains(code));
+        assert!(is_success, "{path}: {}: {text}", response.start_line);
         text
     }
 }

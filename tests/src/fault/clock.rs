@@ -4,58 +4,58 @@ use std::fmt;
 
 use super::Fault;
 use crate::clock;
-use crate::trial::Trial;
+use crate::fault_runner::FaultRunner;
 
 /// Shifts a node's wall clock. With a large enough offset, the node considers all certificates expired or not yet
 /// valid.
 #[derive(Debug)]
-pub struct WrongClock {
+pub struct ClockSkew {
     node: usize,
-    seconds: i64,
-    is_restarted: bool,
+    offset_secs: i64,
+    restarts_agent: bool,
 }
 
-impl WrongClock {
+impl ClockSkew {
     /// Shifts the clock of `node` by `offset_secs`.
-    pub fn of(node: usize, offset_secs: i64) -> Self {
+    pub fn new(node: usize, offset_secs: i64) -> Self {
         Self {
             node,
-            seconds: offset_secs,
-            is_restarted: false,
+            offset_secs,
+            restarts_agent: false,
         }
     }
 
     /// Also restarts the agent while the clock is wrong. If the agent exits because its certificate is invalid at that
     /// time, recovery starts it again, as a supervisor would.
     pub fn with_restart(mut self) -> Self {
-        self.is_restarted = true;
+        self.restarts_agent = true;
         self
     }
 }
 
-impl fmt::Display for WrongClock {
+impl fmt::Display for ClockSkew {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let Self { node, seconds: offset_secs, .. } = self;
+        let Self { node, offset_secs, .. } = self;
         write!(f, "the clock of node {node} is shifted by {offset_secs:+} s")?;
-        if self.is_restarted {
+        if self.restarts_agent {
             write!(f, " and its agent is restarted")?;
         }
         Ok(())
     }
 }
 
-impl Fault for WrongClock {
-    fn begin(&mut self, runner: &Trial) {
-        clock::set(runner.fleet().node(self.node).settings(), self.seconds);
-        if self.is_restarted {
-            runner.fleet().restart(self.node);
+impl Fault for ClockSkew {
+    fn inject(&mut self, runner: &FaultRunner) {
+        clock::set_offset(runner.fleet().node(self.node).settings(), self.offset_secs);
+        if self.restarts_agent {
+            runner.fleet().restart_agent(self.node);
         }
     }
 
-    fn end(&mut self, runner: &Trial) {
+    fn recover(&mut self, runner: &FaultRunner) {
         let node = runner.fleet().node(self.node);
-        clock::set(node.settings(), 0);
-        if !node.has_agent() {
+        clock::set_offset(node.settings(), 0);
+        if !node.is_agent_running() {
             let log = node.log_tail(5);
             assert!(
                 ["is not valid before", "expired"]

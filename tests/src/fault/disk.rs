@@ -7,8 +7,8 @@ use hafleet_api::v1::apply_status::State;
 use super::Fault;
 use crate::deadline::wait_for;
 use crate::disk;
-use crate::fleet::PATIENCE;
-use crate::trial::Trial;
+use crate::fleet::FLEET_TIMEOUT;
+use crate::fault_runner::FaultRunner;
 
 /// Fills a node's disk.
 #[derive(Debug)]
@@ -17,7 +17,7 @@ pub struct FullDisk {
 }
 
 impl FullDisk {
-    pub fn of(node: usize) -> Self {
+    pub fn new(node: usize) -> Self {
         Self { node }
     }
 }
@@ -29,12 +29,12 @@ impl fmt::Display for FullDisk {
 }
 
 impl Fault for FullDisk {
-    fn begin(&mut self, runner: &Trial) {
-        disk::fill(&runner.fleet().node(self.node).settings().data());
+    fn inject(&mut self, runner: &FaultRunner) {
+        disk::fill(&runner.fleet().node(self.node).settings().data_dir());
     }
 
-    fn end(&mut self, runner: &Trial) {
-        disk::empty(&runner.fleet().node(self.node).settings().data());
+    fn recover(&mut self, runner: &FaultRunner) {
+        disk::free_space(&runner.fleet().node(self.node).settings().data_dir());
     }
 }
 
@@ -45,7 +45,7 @@ pub struct ReadOnlyDisk {
 }
 
 impl ReadOnlyDisk {
-    pub fn of(node: usize) -> Self {
+    pub fn new(node: usize) -> Self {
         Self { node }
     }
 }
@@ -57,25 +57,25 @@ impl fmt::Display for ReadOnlyDisk {
 }
 
 impl Fault for ReadOnlyDisk {
-    fn begin(&mut self, runner: &Trial) {
+    fn inject(&mut self, runner: &FaultRunner) {
         let (fleet, node) = (runner.fleet(), runner.fleet().node(self.node));
-        disk::forbid_writing(&node.settings().data());
-        let apply = fleet.wait_apply(self.node, |apply| apply.state() == State::Failed);
+        disk::make_read_only(&node.settings().data_dir());
+        let apply = fleet.wait_apply_status(self.node, |apply| apply.state() == State::Failed);
         assert!(
             apply.error.contains("Read-only file system"),
             "the node should report why it cannot apply specs: {apply:?}"
         );
-        fleet.restart(self.node);
-        let log = node.wait_ended();
+        fleet.restart_agent(self.node);
+        let log = node.wait_agent_exit();
         assert!(
             log.contains("Read-only file system") && log.contains("let the agent's user write"),
             "the agent should log that it cannot write:\n{log}"
         );
     }
 
-    fn end(&mut self, runner: &Trial) {
+    fn recover(&mut self, runner: &FaultRunner) {
         let node = runner.fleet().node(self.node);
-        disk::allow_writing(&node.settings().data());
+        disk::make_writable(&node.settings().data_dir());
         node.start_agent();
     }
 }
@@ -87,20 +87,20 @@ impl Fault for ReadOnlyDisk {
 #[derive(Debug)]
 pub struct BrokenDisk {
     node: usize,
-    has_restart: bool,
+    restarts_agent: bool,
 }
 
 impl BrokenDisk {
-    pub fn of(node: usize) -> Self {
+    pub fn new(node: usize) -> Self {
         Self {
             node,
-            has_restart: false,
+            restarts_agent: false,
         }
     }
 
     /// Also restarts the agent after the disk is repaired.
     pub fn with_restart(mut self) -> Self {
-        self.has_restart = true;
+        self.restarts_agent = true;
         self
     }
 }
@@ -108,7 +108,7 @@ impl BrokenDisk {
 impl fmt::Display for BrokenDisk {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "the disk of node {} fails", self.node)?;
-        match self.has_restart {
+        match self.restarts_agent {
             true => write!(f, ", and its agent is restarted afterwards"),
             false => Ok(()),
         }
@@ -116,11 +116,11 @@ impl fmt::Display for BrokenDisk {
 }
 
 impl Fault for BrokenDisk {
-    fn begin(&mut self, runner: &Trial) {
+    fn inject(&mut self, runner: &FaultRunner) {
         let (fleet, node) = (runner.fleet(), runner.fleet().node(self.node));
-        disk::break_down(&node.settings().data());
-        let others = fleet.but(&[self.node]);
-        let reason = wait_for("the node reports the disk failure", PATIENCE, || {
+        disk::abort_file_system(&node.settings().data_dir());
+        let others = fleet.all_except(&[self.node]);
+        let reason = wait_for("the node reports the disk failure", FLEET_TIMEOUT, || {
             let status = fleet.status_of(others[0])?;
             let broken_node = status.nodes.iter().find(|peer| peer.id == node.id());
             let unfit = broken_node.map(|broken_node| broken_node.unfit.clone()).unwrap_or_default();
@@ -129,7 +129,7 @@ impl Fault for BrokenDisk {
                 true => Err(format!("{status:#?}")),
             }
         });
-        let data_dir = node.settings().data().display().to_string();
+        let data_dir = node.settings().data_dir().display().to_string();
         for fragment in [data_dir.as_str(), "Read-only file system", "mend it"] {
             assert!(reason.contains(fragment), "no {fragment:?} in: {reason}");
         }
@@ -137,12 +137,12 @@ impl Fault for BrokenDisk {
         assert_ne!(leader, self.node, "a node with a failed disk should not lead");
     }
 
-    fn end(&mut self, runner: &Trial) {
+    fn recover(&mut self, runner: &FaultRunner) {
         let (fleet, node) = (runner.fleet(), runner.fleet().node(self.node));
-        assert!(node.has_agent(), "the agent should survive the disk failure");
-        disk::repair(&node.settings().data());
-        if self.has_restart {
-            fleet.restart(self.node);
+        assert!(node.is_agent_running(), "the agent should survive the disk failure");
+        disk::repair(&node.settings().data_dir());
+        if self.restarts_agent {
+            fleet.restart_agent(self.node);
         }
     }
 }

@@ -4,7 +4,7 @@
 //! keeps sending writes and requests between the two calls, and evaluates the fleet afterwards.
 
 mod clock;
-mod damage;
+mod corruption;
 mod disk;
 mod network;
 mod process;
@@ -14,42 +14,42 @@ use std::collections::BTreeSet;
 use std::fmt::Display;
 use std::time::Duration;
 
-use crate::trial::Trial;
+use crate::fault_runner::FaultRunner;
 
-pub use clock::WrongClock;
-pub use damage::{Damage, DamagedStore};
+pub use clock::ClockSkew;
+pub use corruption::{Corruption, CorruptStore};
 pub use disk::{BrokenDisk, FullDisk, ReadOnlyDisk};
-pub use network::{Delay, Flapping, Loss, OneWay, Partition, Way, spread};
+pub use network::{NetworkDelay, FlappingLink, PacketLoss, OneWayPartition, Partition, Direction, delay_all_links};
 pub use process::{
-    FewDescriptors, KilledAgents, KilledHaproxy, RestartedAgents, StoppedAgent, StoppedHaproxy,
-    Twin,
+    FdExhaustion, KilledAgents, KilledHaproxy, RestartedAgents, SuspendedAgent, SuspendedHaproxy,
+    DuplicateNode,
 };
-pub use random::random;
+pub use random::random_fault;
 
 /// A reversible failure. Its `Display` output describes the fault and the affected nodes.
 pub trait Fault: Display {
     /// Injects the fault and asserts its immediate effects.
-    fn begin(&mut self, runner: &Trial);
+    fn inject(&mut self, runner: &FaultRunner);
 
     /// Removes the fault.
-    fn end(&mut self, runner: &Trial);
+    fn recover(&mut self, runner: &FaultRunner);
 
     /// Returns how long the fault remains after `inject` returns.
-    fn lasts(&self) -> Lasts {
-        Lasts::Writes(2)
+    fn duration(&self) -> FaultDuration {
+        FaultDuration::UntilWrites(2)
     }
 
     /// Returns the nodes whose HAProxy the fault breaks, and which may therefore lose requests.
-    fn costs_traffic_of(&self) -> BTreeSet<usize> {
+    fn disrupted_nodes(&self) -> BTreeSet<usize> {
         BTreeSet::new()
     }
 }
 
 /// The condition on which the runner removes a fault.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Lasts {
+pub enum FaultDuration {
     /// After this many more writes are acknowledged. A quorum remains, so the fleet must keep accepting writes.
-    Writes(usize),
+    UntilWrites(usize),
     /// After a fixed time, during which the fleet need not accept writes.
-    For(Duration),
+    Fixed(Duration),
 }

@@ -4,183 +4,183 @@ use std::fmt;
 use std::net::Ipv4Addr;
 use std::time::{Duration, Instant};
 
-use super::{Fault, Lasts};
-use crate::deadline::while_it_lasts;
-use crate::delay::{DelayedPath, Distance};
+use super::{Fault, FaultDuration};
+use crate::deadline::repeat_for;
+use crate::delay::{DelayedLink, LinkConditions};
 use crate::fleet::Fleet;
-use crate::trial::Trial;
+use crate::fault_runner::FaultRunner;
 
 /// A duration that exceeds the failure detection time.
-const NOTICED: Duration = Duration::from_secs(9);
+const DETECTION_TIME: Duration = Duration::from_secs(9);
 /// How long a flapping link stays up or down.
-const FLAP: Duration = Duration::from_secs(3);
+const FLAP_INTERVAL: Duration = Duration::from_secs(3);
 
 /// Partitions a group of nodes from the rest of the fleet.
 #[derive(Debug)]
 pub struct Partition {
-    away: Vec<usize>,
-    is_forced: bool,
+    isolated: Vec<usize>,
+    forces_writes: bool,
 }
 
 impl Partition {
-    pub fn of(isolated: &[usize]) -> Self {
+    pub fn new(isolated: &[usize]) -> Self {
         Self {
-            away: isolated.to_vec(),
-            is_forced: false,
+            isolated: isolated.to_vec(),
+            forces_writes: false,
         }
     }
 
     /// Also forces a write on each side of the partition.
-    pub fn forced(mut self) -> Self {
-        self.is_forced = true;
+    pub fn with_forced_writes(mut self) -> Self {
+        self.forces_writes = true;
         self
     }
 }
 
 impl fmt::Display for Partition {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let forced = if self.is_forced {
+        let forced = if self.forces_writes {
             ", writes forced on both sides"
         } else {
             ""
         };
-        write!(f, "nodes {:?} are partitioned from the rest{forced}", self.away)
+        write!(f, "nodes {:?} are partitioned from the rest{forced}", self.isolated)
     }
 }
 
 impl Fault for Partition {
-    fn begin(&mut self, runner: &Trial) {
+    fn inject(&mut self, runner: &FaultRunner) {
         let fleet = runner.fleet();
-        across(fleet, &self.away, |first, second| {
-            fleet.network().cut(first, second);
+        for_each_cross_pair(fleet, &self.isolated, |first, second| {
+            fleet.network().partition(first, second);
         });
-        if self.is_forced {
-            for side in [&self.away, &fleet.but(&self.away)] {
-                runner.write_when_taken(side, &["--force-without-majority"]);
+        if self.forces_writes {
+            for side in [&self.isolated, &fleet.all_except(&self.isolated)] {
+                runner.write_with_retry(side, &["--force-without-majority"]);
             }
         }
     }
 
-    fn end(&mut self, runner: &Trial) {
+    fn recover(&mut self, runner: &FaultRunner) {
         let fleet = runner.fleet();
-        across(fleet, &self.away, |first, second| {
+        for_each_cross_pair(fleet, &self.isolated, |first, second| {
             fleet.network().heal(first, second);
         });
     }
 
-    fn lasts(&self) -> Lasts {
+    fn duration(&self) -> FaultDuration {
         // Test fleets have three or four nodes. Isolating one node leaves a quorum, but an even split does not.
-        if self.away.len() == 1 {
-            Lasts::Writes(2)
+        if self.isolated.len() == 1 {
+            FaultDuration::UntilWrites(2)
         } else {
-            Lasts::For(NOTICED)
+            FaultDuration::Fixed(DETECTION_TIME)
         }
     }
 }
 
 /// The direction in which a one-way partition drops packets.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Way {
+pub enum Direction {
     /// Packets from the node.
-    Out,
+    Outbound,
     /// Packets to the node.
-    In,
+    Inbound,
 }
 
 /// Drops the packets between a node and its peers in one direction.
 #[derive(Debug)]
-pub struct OneWay {
+pub struct OneWayPartition {
     node: usize,
-    way: Way,
+    direction: Direction,
 }
 
-impl OneWay {
-    pub fn of(node: usize, direction: Way) -> Self {
-        Self { node, way: direction }
+impl OneWayPartition {
+    pub fn new(node: usize, direction: Direction) -> Self {
+        Self { node, direction }
     }
 
-    fn ways(&self, fleet: &Fleet, mut action: impl FnMut(Ipv4Addr, Ipv4Addr)) {
-        across(fleet, &[self.node], |local, peer| match self.way {
-            Way::Out => action(local, peer),
-            Way::In => action(peer, local),
+    fn for_each_path(&self, fleet: &Fleet, mut action: impl FnMut(Ipv4Addr, Ipv4Addr)) {
+        for_each_cross_pair(fleet, &[self.node], |local, peer| match self.direction {
+            Direction::Outbound => action(local, peer),
+            Direction::Inbound => action(peer, local),
         });
     }
 }
 
-impl fmt::Display for OneWay {
+impl fmt::Display for OneWayPartition {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        match self.way {
-            Way::Out => write!(f, "packets from node {} are dropped", self.node),
-            Way::In => write!(f, "packets to node {} are dropped", self.node),
+        match self.direction {
+            Direction::Outbound => write!(f, "packets from node {} are dropped", self.node),
+            Direction::Inbound => write!(f, "packets to node {} are dropped", self.node),
         }
     }
 }
 
-impl Fault for OneWay {
-    fn begin(&mut self, runner: &Trial) {
+impl Fault for OneWayPartition {
+    fn inject(&mut self, runner: &FaultRunner) {
         let network = runner.fleet().network();
-        self.ways(runner.fleet(), |from, to| network.cut_one_way(from, to));
+        self.for_each_path(runner.fleet(), |from, to| network.partition_one_way(from, to));
     }
 
-    fn end(&mut self, runner: &Trial) {
+    fn recover(&mut self, runner: &FaultRunner) {
         let network = runner.fleet().network();
-        self.ways(runner.fleet(), |from, to| network.heal_one_way(from, to));
+        self.for_each_path(runner.fleet(), |from, to| network.heal_one_way(from, to));
     }
 }
 
 /// Repeatedly partitions a node and heals the partition, switching every three seconds.
 #[derive(Debug)]
-pub struct Flapping {
+pub struct FlappingLink {
     node: usize,
     times: u32,
 }
 
-impl Flapping {
+impl FlappingLink {
     /// Partitions `node` `times` times.
-    pub fn of(node: usize, times: u32) -> Self {
+    pub fn new(node: usize, times: u32) -> Self {
         Self { node, times }
     }
 }
 
-impl fmt::Display for Flapping {
+impl fmt::Display for FlappingLink {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let Self { node, times } = self;
-        write!(f, "node {node} is partitioned {times} times for {FLAP:?}")
+        write!(f, "node {node} is partitioned {times} times for {FLAP_INTERVAL:?}")
     }
 }
 
-impl Fault for Flapping {
-    fn begin(&mut self, runner: &Trial) {
+impl Fault for FlappingLink {
+    fn inject(&mut self, runner: &FaultRunner) {
         for round in 0..self.times {
             if round > 0 {
-                while_it_lasts(Instant::now(), FLAP, || {});
+                repeat_for(Instant::now(), FLAP_INTERVAL, || {});
             }
-            runner.fleet().cut(self.node);
-            while_it_lasts(Instant::now(), FLAP, || {});
+            runner.fleet().partition(self.node);
+            repeat_for(Instant::now(), FLAP_INTERVAL, || {});
             runner.fleet().heal(self.node);
         }
     }
 
-    fn end(&mut self, _: &Trial) {}
+    fn recover(&mut self, _: &FaultRunner) {}
 
-    fn lasts(&self) -> Lasts {
-        Lasts::For(Duration::ZERO)
+    fn duration(&self) -> FaultDuration {
+        FaultDuration::Fixed(Duration::ZERO)
     }
 }
 
 /// Drops random packets between all pairs of nodes.
 #[derive(Debug)]
-pub struct Loss {
+pub struct PacketLoss {
     percent: u8,
 }
 
-impl Loss {
-    pub fn of(percent: u8) -> Self {
+impl PacketLoss {
+    pub fn new(percent: u8) -> Self {
         Self { percent }
     }
 }
 
-impl fmt::Display for Loss {
+impl fmt::Display for PacketLoss {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(
             f,
@@ -190,59 +190,59 @@ impl fmt::Display for Loss {
     }
 }
 
-impl Fault for Loss {
-    fn begin(&mut self, runner: &Trial) {
+impl Fault for PacketLoss {
+    fn inject(&mut self, runner: &FaultRunner) {
         let network = runner.fleet().network();
-        for (first, second) in pairs(runner.fleet()) {
+        for (first, second) in node_pairs(runner.fleet()) {
             let [first, second] = [first, second].map(|number| runner.fleet().node(number).address());
-            network.lose(first, second, self.percent);
+            network.add_packet_loss(first, second, self.percent);
         }
     }
 
-    fn end(&mut self, runner: &Trial) {
-        runner.fleet().network().lose_nothing();
+    fn recover(&mut self, runner: &FaultRunner) {
+        runner.fleet().network().clear_packet_loss();
     }
 }
 
 /// Delays all packets between nodes.
 #[derive(Debug)]
-pub struct Delay {
+pub struct NetworkDelay {
     delay: Duration,
-    paths: Vec<DelayedPath>,
+    links: Vec<DelayedLink>,
 }
 
-impl Delay {
+impl NetworkDelay {
     /// Adds `delay` in each direction.
-    pub fn of(delay: Duration) -> Self {
+    pub fn new(delay: Duration) -> Self {
         Self {
             delay,
-            paths: Vec::new(),
+            links: Vec::new(),
         }
     }
 }
 
-impl fmt::Display for Delay {
+impl fmt::Display for NetworkDelay {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "packets between nodes are delayed by {:?}", self.delay)
     }
 }
 
-impl Fault for Delay {
-    fn begin(&mut self, runner: &Trial) {
-        self.paths = spread(runner.fleet(), self.delay);
+impl Fault for NetworkDelay {
+    fn inject(&mut self, runner: &FaultRunner) {
+        self.links = delay_all_links(runner.fleet(), self.delay);
     }
 
-    fn end(&mut self, _: &Trial) {
-        self.paths.clear();
+    fn recover(&mut self, _: &FaultRunner) {
+        self.links.clear();
     }
 }
 
 /// Applies `conditions` between all pairs of nodes until the returned links are dropped.
-pub fn spread(fleet: &Fleet, conditions: impl Into<Distance>) -> Vec<DelayedPath> {
+pub fn delay_all_links(fleet: &Fleet, conditions: impl Into<LinkConditions>) -> Vec<DelayedLink> {
     let conditions = conditions.into();
-    let links = pairs(fleet).into_iter().map(|(first, second)| {
+    let links = node_pairs(fleet).into_iter().map(|(first, second)| {
         let [first, second] = [first, second].map(|number| fleet.node(number));
-        DelayedPath::detour(
+        DelayedLink::between(
             (first.namespace(), first.address()),
             (second.namespace(), second.address()),
             conditions,
@@ -252,20 +252,20 @@ pub fn spread(fleet: &Fleet, conditions: impl Into<Distance>) -> Vec<DelayedPath
 }
 
 /// Calls `action` with the addresses of each node in `group` and each node outside it.
-fn across(fleet: &Fleet, group: &[usize], mut action: impl FnMut(Ipv4Addr, Ipv4Addr)) {
+fn for_each_cross_pair(fleet: &Fleet, group: &[usize], mut action: impl FnMut(Ipv4Addr, Ipv4Addr)) {
     for inside in group {
-        for outside in fleet.but(group) {
+        for outside in fleet.all_except(group) {
             action(fleet.node(*inside).address(), fleet.node(outside).address());
         }
     }
 }
 
 /// Returns all unordered pairs of node numbers.
-fn pairs(fleet: &Fleet) -> Vec<(usize, usize)> {
-    let numbers = fleet.numbers();
+fn node_pairs(fleet: &Fleet) -> Vec<(usize, usize)> {
+    let numbers = fleet.node_numbers();
     let pairs_from = |first: usize| {
         let others = fleet
-            .numbers()
+            .node_numbers()
             .into_iter()
             .filter(move |second| *second > first);
         others.map(move |second| (first, second))

@@ -7,12 +7,12 @@ use std::time::Duration;
 
 use rustix::process::{Pid, Resource, Rlimit, Signal, getrlimit, prlimit};
 
-use super::{Fault, Lasts};
+use super::{Fault, FaultDuration};
 use crate::deadline::wait_until;
-use crate::fleet::PATIENCE;
+use crate::fleet::FLEET_TIMEOUT;
 use crate::node::Node;
 use crate::process::Process;
-use crate::trial::Trial;
+use crate::fault_runner::FaultRunner;
 
 /// Kills agents with SIGKILL, and restarts them on recovery.
 #[derive(Debug)]
@@ -21,7 +21,7 @@ pub struct KilledAgents {
 }
 
 impl KilledAgents {
-    pub fn of(nodes: &[usize]) -> Self {
+    pub fn new(nodes: &[usize]) -> Self {
         Self {
             nodes: nodes.to_vec(),
         }
@@ -35,89 +35,89 @@ impl fmt::Display for KilledAgents {
 }
 
 impl Fault for KilledAgents {
-    fn begin(&mut self, runner: &Trial) {
+    fn inject(&mut self, runner: &FaultRunner) {
         self.nodes
             .iter()
             .for_each(|node| runner.fleet().kill_agent(*node));
     }
 
-    fn end(&mut self, runner: &Trial) {
+    fn recover(&mut self, runner: &FaultRunner) {
         self.nodes
             .iter()
-            .for_each(|node| runner.fleet().restart(*node));
+            .for_each(|node| runner.fleet().restart_agent(*node));
     }
 }
 
 /// Kills all agents simultaneously with SIGKILL and restarts them.
 #[derive(Debug)]
 pub struct RestartedAgents {
-    have_seeds: bool,
+    keeps_seeds: bool,
 }
 
 impl RestartedAgents {
     /// Restarts the agents with their configured seeds.
     pub fn with_seeds() -> Self {
-        Self { have_seeds: true }
+        Self { keeps_seeds: true }
     }
 
     /// Restarts the agents without seeds, so that they must find each other through their stored peer addresses.
     pub fn without_seeds() -> Self {
-        Self { have_seeds: false }
+        Self { keeps_seeds: false }
     }
 }
 
 impl fmt::Display for RestartedAgents {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let seeds = if self.have_seeds { "with" } else { "without" };
+        let seeds = if self.keeps_seeds { "with" } else { "without" };
         write!(f, "all agents are killed and started {seeds} seeds")
     }
 }
 
 impl Fault for RestartedAgents {
-    fn begin(&mut self, runner: &Trial) {
+    fn inject(&mut self, runner: &FaultRunner) {
         let fleet = runner.fleet();
-        for number in fleet.numbers() {
-            fleet.node(number).tell_seeds(self.have_seeds);
+        for number in fleet.node_numbers() {
+            fleet.node(number).set_seeds_enabled(self.keeps_seeds);
             fleet.node(number).agent_process().signal(Signal::KILL);
         }
-        for number in fleet.numbers() {
-            fleet.restart(number);
+        for number in fleet.node_numbers() {
+            fleet.restart_agent(number);
         }
     }
 
-    fn end(&mut self, runner: &Trial) {
+    fn recover(&mut self, runner: &FaultRunner) {
         let fleet = runner.fleet();
-        for number in fleet.numbers() {
-            fleet.node(number).tell_seeds(true);
+        for number in fleet.node_numbers() {
+            fleet.node(number).set_seeds_enabled(true);
         }
     }
 }
 
 /// Suspends an agent with SIGSTOP, and resumes it on recovery.
 #[derive(Debug)]
-pub struct StoppedAgent {
+pub struct SuspendedAgent {
     node: usize,
 }
 
-impl StoppedAgent {
-    pub fn of(node: usize) -> Self {
+impl SuspendedAgent {
+    pub fn new(node: usize) -> Self {
         Self { node }
     }
 }
 
-impl fmt::Display for StoppedAgent {
+impl fmt::Display for SuspendedAgent {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "SIGSTOP of the agent of node {}", self.node)
     }
 }
 
-impl Fault for StoppedAgent {
-    fn begin(&mut self, runner: &Trial) {
-        runner.fleet().stop(self.node);
+impl Fault for SuspendedAgent {
+    fn inject(&mut self, runner: &FaultRunner) {
+        runner.fleet().suspend_agent(self.node);
     }
 
-    fn end(&mut self, runner: &Trial) {
-        runner.fleet().go_on(self.node);
+    fn recover(&mut self, runner: &FaultRunner) {
+        runner.fleet().resume_agent(self.node);
     }
 }
 
@@ -128,7 +128,7 @@ pub struct KilledHaproxy {
 }
 
 impl KilledHaproxy {
-    pub fn of(node: usize) -> Self {
+    pub fn new(node: usize) -> Self {
         Self { node }
     }
 }
@@ -140,76 +140,76 @@ impl fmt::Display for KilledHaproxy {
 }
 
 impl Fault for KilledHaproxy {
-    fn begin(&mut self, runner: &Trial) {
+    fn inject(&mut self, runner: &FaultRunner) {
         let node = runner.fleet().node(self.node);
-        node.haproxies().iter().for_each(Process::kill);
-        wait_until("the agent restarts HAProxy", PATIENCE, || {
-            runner.fleet().ask(self.node).is_ok()
+        node.haproxy_processes().iter().for_each(Process::kill);
+        wait_until("the agent restarts HAProxy", FLEET_TIMEOUT, || {
+            runner.fleet().http_get(self.node).is_ok()
         });
     }
 
-    fn end(&mut self, _: &Trial) {}
+    fn recover(&mut self, _: &FaultRunner) {}
 
-    fn costs_traffic_of(&self) -> BTreeSet<usize> {
+    fn disrupted_nodes(&self) -> BTreeSet<usize> {
         [self.node].into()
     }
 }
 
 /// Suspends a node's HAProxy with SIGSTOP, and resumes it on recovery.
 #[derive(Debug)]
-pub struct StoppedHaproxy {
+pub struct SuspendedHaproxy {
     node: usize,
-    stopped: Vec<Process>,
+    suspended: Vec<Process>,
 }
 
-impl StoppedHaproxy {
-    pub fn of(node: usize) -> Self {
+impl SuspendedHaproxy {
+    pub fn new(node: usize) -> Self {
         Self {
             node,
-            stopped: Vec::new(),
+            suspended: Vec::new(),
         }
     }
 }
 
-impl fmt::Display for StoppedHaproxy {
+impl fmt::Display for SuspendedHaproxy {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "SIGSTOP of the HAProxy of node {}", self.node)
     }
 }
 
-impl Fault for StoppedHaproxy {
-    fn begin(&mut self, runner: &Trial) {
-        self.stopped = runner.fleet().node(self.node).haproxies();
-        self.stopped
+impl Fault for SuspendedHaproxy {
+    fn inject(&mut self, runner: &FaultRunner) {
+        self.suspended = runner.fleet().node(self.node).haproxy_processes();
+        self.suspended
             .iter()
             .for_each(|process| process.signal(Signal::STOP));
     }
 
-    fn end(&mut self, _: &Trial) {
-        self.stopped
+    fn recover(&mut self, _: &FaultRunner) {
+        self.suspended
             .drain(..)
             .for_each(|process| process.signal(Signal::CONT));
     }
 
-    fn costs_traffic_of(&self) -> BTreeSet<usize> {
+    fn disrupted_nodes(&self) -> BTreeSet<usize> {
         [self.node].into()
     }
 }
 
 /// Lowers a running agent's file descriptor limit, so that it cannot open files or accept connections.
 #[derive(Debug)]
-pub struct FewDescriptors {
+pub struct FdExhaustion {
     node: usize,
-    before: Option<(Process, u64)>,
+    original_limit: Option<(Process, u64)>,
 }
 
-impl FewDescriptors {
-    pub fn of(node: usize) -> Self {
-        Self { node, before: None }
+impl FdExhaustion {
+    pub fn new(node: usize) -> Self {
+        Self { node, original_limit: None }
     }
 }
 
-impl fmt::Display for FewDescriptors {
+impl fmt::Display for FdExhaustion {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(
             f,
@@ -219,24 +219,24 @@ impl fmt::Display for FewDescriptors {
     }
 }
 
-impl Fault for FewDescriptors {
-    fn begin(&mut self, runner: &Trial) {
+impl Fault for FdExhaustion {
+    fn inject(&mut self, runner: &FaultRunner) {
         let process = runner.fleet().node(self.node).agent_process();
         let open = fs::read_dir(format!("/proc/{}/fd", process.pid)).expect("agent's file descriptors should be listable");
-        let original_limit = limit(&process, open.count() as u64);
-        self.before = Some((process, original_limit));
+        let original_limit = set_fd_limit(&process, open.count() as u64);
+        self.original_limit = Some((process, original_limit));
     }
 
-    fn end(&mut self, _: &Trial) {
-        if let Some((process, original_limit)) = self.before.take() {
-            limit(&process, original_limit);
+    fn recover(&mut self, _: &FaultRunner) {
+        if let Some((process, original_limit)) = self.original_limit.take() {
+            set_fd_limit(&process, original_limit);
         }
     }
 }
 
 /// Sets the soft file descriptor limit of `process` and returns the previous one. The process inherited its hard limit
 /// from the test.
-fn limit(process: &Process, descriptors: u64) -> u64 {
+fn set_fd_limit(process: &Process, descriptors: u64) -> u64 {
     let pid = i32::try_from(process.pid).ok().and_then(Pid::from_raw);
     let limit = Rlimit {
         current: Some(descriptors),
@@ -250,37 +250,37 @@ fn limit(process: &Process, descriptors: u64) -> u64 {
 /// Starts a second machine with a node's ID and a valid certificate. The fleet must reject the duplicate and keep the
 /// original.
 #[derive(Debug)]
-pub struct Twin {
+pub struct DuplicateNode {
     node: usize,
-    twin: Option<Node>,
+    duplicate: Option<Node>,
 }
 
-impl Twin {
-    pub fn of(node: usize) -> Self {
-        Self { node, twin: None }
+impl DuplicateNode {
+    pub fn new(node: usize) -> Self {
+        Self { node, duplicate: None }
     }
 }
 
-impl fmt::Display for Twin {
+impl fmt::Display for DuplicateNode {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "a second machine uses the ID of node {}", self.node)
     }
 }
 
-impl Fault for Twin {
-    fn begin(&mut self, runner: &Trial) {
+impl Fault for DuplicateNode {
+    fn inject(&mut self, runner: &FaultRunner) {
         let fleet = runner.fleet();
-        let duplicate = fleet.twin(self.node);
+        let duplicate = fleet.duplicate_node(self.node);
         duplicate.start_agent();
         duplicate.wait_logged("looks like its clone");
-        self.twin = Some(duplicate);
+        self.duplicate = Some(duplicate);
     }
 
-    fn end(&mut self, _: &Trial) {
-        self.twin = None;
+    fn recover(&mut self, _: &FaultRunner) {
+        self.duplicate = None;
     }
 
-    fn lasts(&self) -> Lasts {
-        Lasts::For(Duration::ZERO)
+    fn duration(&self) -> FaultDuration {
+        FaultDuration::Fixed(Duration::ZERO)
     }
 }

@@ -3,35 +3,35 @@
 use std::net::Ipv4Addr;
 use std::process::Command;
 
-use super::{Fleet, OUTSIDE};
-use crate::agent::{PORT, Settings};
-use crate::authority::Authority;
-use crate::aws::Cloud;
-use crate::backend::Backend;
+use super::{Fleet, OUTSIDE_ADDRESS};
+use crate::agent::{PORT, AgentSettings};
+use crate::ca::TestCa;
+use crate::aws::MockAws;
+use crate::backend::BackendServer;
 use crate::clock;
 use crate::disk::Disk;
-use crate::machine::{hafleet, previous_hafleet};
+use crate::host::{hafleet_binary, previous_hafleet};
 use crate::namespace::Namespace;
 use crate::network::Network;
 use crate::node::Node;
-use crate::scratch::Scratch;
+use crate::scratch::ScratchDir;
 
 /// The size of a breakable disk, which is ample for a store with a few hundred small specs.
 const DISK_MEBIBYTES: u32 = 64;
 
 /// Shortens the default of 2 s between reloads, which would slow down tests that apply specs back to back.
-const RELOADS_OFTEN: &str = "reload_min_interval = \"500ms\"";
+const SHORT_RELOAD_INTERVAL: &str = "reload_min_interval = \"500ms\"";
 
 /// A builder for a [`Fleet`].
-pub struct Builder {
+pub struct FleetBuilder {
     name: String,
     nodes: u8,
     has_breakable_machines: bool,
     has_breakable_disks: bool,
-    adjust: Box<dyn Fn(&mut Settings)>,
+    adjust: Box<dyn Fn(&mut AgentSettings)>,
 }
 
-impl Default for Builder {
+impl Default for FleetBuilder {
     fn default() -> Self {
         Self {
             name: "shop".to_owned(),
@@ -43,7 +43,7 @@ impl Default for Builder {
     }
 }
 
-impl Builder {
+impl FleetBuilder {
     /// Sets the fleet's name. The default is `shop`.
     pub fn named(mut self, name: &str) -> Self {
         name.clone_into(&mut self.name);
@@ -70,56 +70,56 @@ impl Builder {
     }
 
     /// Modifies each agent's settings with `adjust`.
-    pub fn settings(mut self, adjust: impl Fn(&mut Settings) + 'static) -> Self {
+    pub fn settings(mut self, adjust: impl Fn(&mut AgentSettings) + 'static) -> Self {
         self.adjust = Box::new(adjust);
         self
     }
 
     /// Runs the agents of an earlier version, if `make upgrade-test` provides one.
-    pub fn of_previous_version(self) -> Self {
+    pub fn previous_version(self) -> Self {
         let previous = previous_hafleet();
         self.settings(move |settings| {
             if let Some(previous) = &previous {
-                settings.program.clone_from(previous);
+                settings.binary.clone_from(previous);
             }
         })
     }
 
     /// Creates the fleet without starting its agents.
     pub fn prepare(self) -> Fleet {
-        let scratch = Scratch::new();
-        let ca = Authority::create(&self.name, scratch.directory("pki"));
+        let scratch = ScratchDir::new();
+        let ca = TestCa::create(&self.name, scratch.directory("pki"));
         let (network, outside) = (Network::new(), Namespace::new("outside"));
-        network.attach(&outside, OUTSIDE);
+        network.attach(&outside, OUTSIDE_ADDRESS);
         let seeds: Vec<_> = (1..=self.nodes)
-            .map(|number| format!("{}:{PORT}", address(number)))
+            .map(|number| format!("{}:{PORT}", node_address(number)))
             .collect();
         let node = |number: u8| {
-            let (id, address) = (format!("n{number}"), address(number));
+            let (id, address) = (format!("n{number}"), node_address(number));
             let namespace = Namespace::new(&id);
             network.attach(&namespace, address);
-            let mut settings = Settings {
-                program: hafleet(),
-                fleet: ca.fleet().to_owned(),
+            let mut settings = AgentSettings {
+                binary: hafleet_binary(),
+                fleet: ca.fleet_name().to_owned(),
                 address,
                 seeds: seeds.clone(),
-                identity: ca.node(&id, address),
+                identity_dir: ca.issue_node(&id, address),
                 home: scratch.directory(&id),
-                haproxy: vec![RELOADS_OFTEN.to_owned()],
-                parts: Vec::new(),
+                haproxy_lines: vec![SHORT_RELOAD_INTERVAL.to_owned()],
+                extra_sections: Vec::new(),
                 launcher: Vec::new(),
                 environment: [].into(),
                 id,
             };
             if self.has_breakable_machines {
-                clock::give(&mut settings);
+                clock::enable(&mut settings);
             }
             (self.adjust)(&mut settings);
             Node::new(settings, namespace)
         };
         let nodes: Vec<_> = (1..=self.nodes).map(node).collect();
         let disk = |node: &Node| {
-            let data = node.settings().data();
+            let data = node.settings().data_dir();
             match (self.has_breakable_disks, self.has_breakable_machines) {
                 (true, _) => Some(Disk::mount_breakable(&data, DISK_MEBIBYTES)),
                 (false, true) => Some(Disk::mount(&data, DISK_MEBIBYTES)),
@@ -128,17 +128,17 @@ impl Builder {
         };
         let disks = nodes.iter().filter_map(disk).collect();
         let backend = |port: u16| {
-            Backend::start(&outside, (OUTSIDE, port).into(), &format!("backend {port}"))
+            BackendServer::start(&outside, (OUTSIDE_ADDRESS, port).into(), &format!("backend {port}"))
         };
         let backends = [8001, 8002].map(backend).into();
-        ca.person("ada", "admin");
+        ca.issue_user("ada", "admin");
         Fleet {
             _disks: disks,
             nodes,
             backends,
             outside,
             network,
-            authority: ca,
+            ca,
             scratch,
         }
     }
@@ -153,7 +153,7 @@ impl Builder {
 
     /// Like [`Self::start`], but also starts a mock EC2 in the outside namespace and routes its instances' addresses
     /// there.
-    pub fn start_beside_ec2(self) -> (Fleet, Cloud) {
+    pub fn start_with_ec2(self) -> (Fleet, MockAws) {
         let mut fleet = self.prepare();
         let outside = fleet.outside_address();
         let ip = |arguments: &str| {
@@ -161,14 +161,14 @@ impl Builder {
             command.args(arguments.split(' '));
             command
         };
-        for range in Cloud::RANGES {
+        for range in MockAws::PRIVATE_RANGES {
             let local_route = format!("route add local {range} dev lo table main");
             fleet.outside().output(&mut ip(&local_route));
         }
-        let cloud = fleet.outside().run(|| Cloud::start_at(outside.into()));
+        let cloud = fleet.outside().run(|| MockAws::start_at(outside.into()));
         let environment = cloud.environment();
-        for number in fleet.numbers() {
-            for range in Cloud::RANGES {
+        for number in fleet.node_numbers() {
+            for range in MockAws::PRIVATE_RANGES {
                 let route = format!("route add {range} via {outside}");
                 fleet.node(number).namespace().output(&mut ip(&route));
             }
@@ -181,6 +181,6 @@ impl Builder {
     }
 }
 
-fn address(number: u8) -> Ipv4Addr {
+fn node_address(number: u8) -> Ipv4Addr {
     Ipv4Addr::new(10, 77, 0, 10 + number)
 }

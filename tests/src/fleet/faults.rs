@@ -3,8 +3,8 @@
 use std::net::Ipv4Addr;
 use std::sync::atomic::{AtomicU8, Ordering};
 
-use super::{Fleet, OUTSIDE};
-use crate::agent::Settings;
+use super::{Fleet, OUTSIDE_ADDRESS};
+use crate::agent::AgentSettings;
 use crate::namespace::Namespace;
 use crate::node::Node;
 
@@ -15,47 +15,47 @@ impl Fleet {
     }
 
     /// Starts the agent of node `number`, killing the running one first if there is one.
-    pub fn restart(&self, number: usize) {
+    pub fn restart_agent(&self, number: usize) {
         self.kill_agent(number);
         self.node(number).start_agent();
     }
 
     /// Suspends the agent of node `number` with SIGSTOP, as if its machine were paused.
-    pub fn stop(&self, number: usize) {
-        self.node(number).stop_agent();
+    pub fn suspend_agent(&self, number: usize) {
+        self.node(number).suspend_agent();
     }
 
     /// Undoes [`Fleet::suspend_agent`].
-    pub fn go_on(&self, number: usize) {
-        self.node(number).go_on();
+    pub fn resume_agent(&self, number: usize) {
+        self.node(number).resume_agent();
     }
 
     /// Partitions node `number` from the other nodes. Clients and backend servers can still reach it.
-    pub fn cut(&self, number: usize) {
+    pub fn partition(&self, number: usize) {
         let address = self.node(number).address();
-        for other in self.but(&[number]) {
-            self.network.cut(address, self.node(other).address());
+        for other in self.all_except(&[number]) {
+            self.network.partition(address, self.node(other).address());
         }
     }
 
     /// Undoes [`Fleet::partition`].
     pub fn heal(&self, number: usize) {
         let address = self.node(number).address();
-        for other in self.but(&[number]) {
+        for other in self.all_except(&[number]) {
             self.network.heal(address, self.node(other).address());
         }
     }
 
     /// Partitions node `number` from the other nodes, clients and backend servers, as if its machine had vanished
     /// without closing its connections.
-    pub fn cut_off(&self, number: usize) {
-        self.cut(number);
-        self.network.cut(self.node(number).address(), OUTSIDE);
+    pub fn isolate(&self, number: usize) {
+        self.partition(number);
+        self.network.partition(self.node(number).address(), OUTSIDE_ADDRESS);
     }
 
     /// Undoes [`Fleet::isolate`].
-    pub fn rejoin(&self, number: usize) {
-        self.network.heal(self.node(number).address(), OUTSIDE);
+    pub fn reconnect(&self, number: usize) {
+        self.network.heal(self.node(number).address(), OUTSIDE_ADDRESS);
         self.heal(number);
     }
 
@@ -71,7 +71,7 @@ impl Fleet {
 
     /// Creates another machine with the ID and seeds of node `number` and a valid certificate. Its agent is not
     /// started.
-    pub fn twin(&self, number: usize) -> Node {
+    pub fn duplicate_node(&self, number: usize) -> Node {
         static TWINS: AtomicU8 = AtomicU8::new(0);
         let original = self.node(number).settings();
         let count = TWINS.fetch_add(1, Ordering::Relaxed);
@@ -79,9 +79,9 @@ impl Fleet {
         let name = format!("twin{count}");
         let namespace = Namespace::new(&name);
         self.network.attach(&namespace, address);
-        let settings = Settings {
+        let settings = AgentSettings {
             address,
-            identity: self.authority.twin(&name, &original.id, address),
+            identity_dir: self.ca.issue_duplicate_node(&name, &original.id, address),
             home: self.scratch.directory(&format!("{name}-home")),
             environment: [].into(),
             ..original.clone()
@@ -90,11 +90,11 @@ impl Fleet {
     }
 
     /// Partitions every node from every other node.
-    pub fn cut_all(&self) {
+    pub fn partition_all(&self) {
         for (index, node) in self.nodes.iter().enumerate() {
             self.nodes[index + 1..]
                 .iter()
-                .for_each(|other| self.network.cut(node.address(), other.address()));
+                .for_each(|other| self.network.partition(node.address(), other.address()));
         }
     }
 

@@ -4,8 +4,8 @@
 
 mod builder;
 mod faults;
-mod found;
-mod refused;
+mod discovery;
+mod rate_limit;
 mod state;
 
 use std::net::Ipv4Addr;
@@ -13,25 +13,25 @@ use std::time::Duration;
 
 use hafleet_api::v1;
 
-use crate::authority::Authority;
-use crate::backend::Backend;
-use crate::client::{Client, Finished};
+use crate::ca::TestCa;
+use crate::backend::BackendServer;
+use crate::client::{CliClient, CommandOutput};
 use crate::disk::Disk;
 use crate::namespace::Namespace;
 use crate::network::Network;
 use crate::node::Node;
-use crate::scratch::Scratch;
+use crate::scratch::ScratchDir;
 use crate::spec;
 
-pub use builder::Builder;
-pub use refused::Served;
+pub use builder::FleetBuilder;
+pub use rate_limit::ServedCounts;
 pub(crate) use state::leadership;
 
 /// The time allowed for a fleet to form, elect a leader or converge. It is generous, because other tests share the
 /// host. The benchmarks measure the actual times.
-pub const PATIENCE: Duration = Duration::from_secs(60);
+pub const FLEET_TIMEOUT: Duration = Duration::from_secs(60);
 
-const OUTSIDE: Ipv4Addr = Ipv4Addr::new(10, 77, 0, 1);
+const OUTSIDE_ADDRESS: Ipv4Addr = Ipv4Addr::new(10, 77, 0, 1);
 
 /// A running fleet. Dropping it removes all its resources, and prints the end of each agent's log if the test has
 /// failed.
@@ -40,23 +40,23 @@ pub struct Fleet {
     /// Declared first, so that the disks are unmounted before their mount points are removed.
     _disks: Vec<Disk>,
     nodes: Vec<Node>,
-    backends: Vec<Backend>,
+    backends: Vec<BackendServer>,
     outside: Namespace,
     network: Network,
-    authority: Authority,
-    scratch: Scratch,
+    ca: TestCa,
+    scratch: ScratchDir,
 }
 
 impl Fleet {
     /// Returns a builder, which defaults to three nodes.
-    pub fn builder() -> Builder {
-        Builder::default()
+    pub fn builder() -> FleetBuilder {
+        FleetBuilder::default()
     }
 
     /// Starts a three-node fleet that serves [`Fleet::spec`] with the marker `first`. Also returns the spec's revision.
-    pub fn serving() -> (Self, String) {
+    pub fn start_serving() -> (Self, String) {
         let fleet = Self::builder().start();
-        let revision = fleet.apply_everywhere(1, &fleet.spec("first"));
+        let revision = fleet.apply_and_wait(1, &fleet.spec("first"));
         fleet.wait_served("first");
         (fleet, revision)
     }
@@ -71,7 +71,7 @@ impl Fleet {
     }
 
     /// Returns the numbers of all nodes.
-    pub fn numbers(&self) -> Vec<usize> {
+    pub fn node_numbers(&self) -> Vec<usize> {
         (1..=self.nodes.len()).collect()
     }
 
@@ -81,25 +81,25 @@ impl Fleet {
     }
 
     /// Attaches a new namespace at `10.77.0.<200 + number>`, for a host that is unknown to the fleet.
-    pub fn bystander(&self, number: u8) -> Namespace {
+    pub fn add_external_host(&self, number: u8) -> Namespace {
         let namespace = Namespace::new("bystander");
         let address = Ipv4Addr::new(10, 77, 0, 200 + number);
         self.network.attach(&namespace, address);
         namespace
     }
 
-    pub fn authority(&self) -> &Authority {
-        &self.authority
+    pub fn ca(&self) -> &TestCa {
+        &self.ca
     }
 
     /// Returns a temporary directory for the test's own files.
-    pub fn scratch(&self) -> &Scratch {
+    pub fn scratch(&self) -> &ScratchDir {
         &self.scratch
     }
 
     /// Returns the numbers of all nodes except `excluded`.
-    pub fn but(&self, excluded: &[usize]) -> Vec<usize> {
-        let all = self.numbers().into_iter();
+    pub fn all_except(&self, excluded: &[usize]) -> Vec<usize> {
+        let all = self.node_numbers().into_iter();
         all.filter(|number| !excluded.contains(number)).collect()
     }
 
@@ -108,38 +108,38 @@ impl Fleet {
     }
 
     /// Returns an admin CLI client with the endpoints of all nodes.
-    pub fn client(&self) -> Client<'_> {
-        self.client_as("ada", &self.numbers())
+    pub fn client(&self) -> CliClient<'_> {
+        self.client_as("ada", &self.node_numbers())
     }
 
     /// Returns an admin CLI client that connects only to node `number`.
-    pub fn client_of(&self, number: usize) -> Client<'_> {
+    pub fn client_for(&self, number: usize) -> CliClient<'_> {
         self.client_as("ada", &[number])
     }
 
     /// Returns a CLI client for `user` with the endpoints of the nodes `numbers`. The CA must already have issued the
     /// user's identity.
-    pub fn client_as(&self, user: &str, numbers: &[usize]) -> Client<'_> {
-        Client {
+    pub fn client_as(&self, user: &str, numbers: &[usize]) -> CliClient<'_> {
+        CliClient {
             namespace: Some(&self.outside),
             endpoints: numbers
                 .iter()
                 .map(|number| self.node(*number).endpoint())
                 .collect(),
-            identity: Some(self.authority.directory().with_file_name(user)),
+            identity: Some(self.ca.directory().with_file_name(user)),
             scratch: &self.scratch,
         }
     }
 
     /// Returns a spec that forwards to the fleet's backend servers and marks responses with `marker`.
     pub fn spec(&self, marker: &str) -> String {
-        self.spec_on(marker, &[spec::TRAFFIC_PORT])
+        self.spec_on_ports(marker, &[spec::TRAFFIC_PORT])
     }
 
     /// Like [`Self::spec`], but binds `ports`.
-    pub fn spec_on(&self, marker: &str, ports: &[u16]) -> String {
-        let servers: Vec<_> = self.backends.iter().map(Backend::address).collect();
-        spec::on_ports(marker, ports, &servers)
+    pub fn spec_on_ports(&self, marker: &str, ports: &[u16]) -> String {
+        let servers: Vec<_> = self.backends.iter().map(BackendServer::address).collect();
+        spec::marked_spec_on_ports(marker, ports, &servers)
     }
 
     /// Applies `spec` through node `number` and returns its revision.
@@ -148,12 +148,12 @@ impl Fleet {
     /// Panics if the write is not committed.
     #[track_caller]
     pub fn apply(&self, number: usize, spec: &str) -> String {
-        written(&self.client_of(number).apply(spec, &[]))
+        committed_revision(&self.client_for(number).apply(spec, &[]))
     }
 
     /// Like [`Self::apply`], but also waits until every node has applied the spec to its HAProxy.
     #[track_caller]
-    pub fn apply_everywhere(&self, number: usize, spec: &str) -> String {
+    pub fn apply_and_wait(&self, number: usize, spec: &str) -> String {
         let revision = self.apply(number, spec);
         self.wait_converged(&revision);
         revision
@@ -165,7 +165,7 @@ impl Fleet {
 /// # Panics
 /// Panics if the write failed or is not committed.
 #[track_caller]
-pub fn written(output: &Finished) -> String {
+pub fn committed_revision(output: &CommandOutput) -> String {
     let output = output.clone().expect_code(0);
     let response: v1::WriteSpecResponse = output.json();
     assert!(response.committed, "{output}");

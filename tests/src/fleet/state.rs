@@ -4,25 +4,25 @@ use std::time::Duration;
 
 use hafleet_api::v1::{self, apply_status::State, node_status::Liveness};
 
-use super::{Fleet, PATIENCE};
+use super::{Fleet, FLEET_TIMEOUT};
 use crate::deadline::wait_for;
-use crate::request::{Answer, Fault, ask_from};
-use crate::spec::MARKER;
+use crate::request::{HttpResponse, RequestError, http_get_from};
+use crate::spec::MARKER_HEADER;
 
 impl Fleet {
     /// Waits until all nodes with a running agent agree on a leader, and returns its number.
     pub fn leader(&self) -> usize {
         let running: Vec<_> = self
-            .numbers()
+            .node_numbers()
             .into_iter()
-            .filter(|number| self.node(*number).has_agent())
+            .filter(|number| self.node(*number).is_agent_running())
             .collect();
         self.leader_among(&running)
     }
 
     /// Waits until the nodes `numbers` agree that one of them is the leader, and returns its number.
     pub fn leader_among(&self, numbers: &[usize]) -> usize {
-        wait_for("nodes agree on a leader", PATIENCE, || {
+        wait_for("nodes agree on a leader", FLEET_TIMEOUT, || {
             let leaders = numbers
                 .iter()
                 .map(|number| Ok(leadership(&self.status_of(*number)?)));
@@ -41,7 +41,7 @@ impl Fleet {
     /// Returns the number of a node that is not the leader.
     pub fn follower(&self) -> usize {
         let leader = self.leader();
-        self.numbers()
+        self.node_numbers()
             .into_iter()
             .find(|number| *number != leader)
             .expect("fleet should have a follower")
@@ -52,11 +52,11 @@ impl Fleet {
     /// # Errors
     /// Fails if the agent does not respond.
     pub fn status_of(&self, number: usize) -> Result<v1::FleetStatus, String> {
-        self.client_of(number).status()
+        self.client_for(number).status()
     }
 
     /// Returns the latest spec revision on node `number`, or an empty string if there is none yet.
-    pub fn current(&self, number: usize) -> String {
+    pub fn spec_revision(&self, number: usize) -> String {
         let status = self
             .status_of(number)
             .expect("node should report its status");
@@ -65,9 +65,9 @@ impl Fleet {
 
     /// Waits until every agent sees all nodes as live and all agree on a leader.
     pub fn wait_formed(&self) {
-        wait_for("the fleet forms", PATIENCE, || {
+        wait_for("the fleet forms", FLEET_TIMEOUT, || {
             let statuses = self
-                .numbers()
+                .node_numbers()
                 .into_iter()
                 .map(|number| self.status_of(number));
             let statuses: Vec<_> = statuses.collect::<Result<_, _>>()?;
@@ -90,13 +90,13 @@ impl Fleet {
 
     /// Waits until every node has applied `revision` to its HAProxy.
     pub fn wait_converged(&self, revision: &str) {
-        self.wait_applied(&self.numbers(), revision);
+        self.wait_applied(&self.node_numbers(), revision);
     }
 
     /// Waits until each of the nodes `numbers` reports that its HAProxy runs `revision`.
     pub fn wait_applied(&self, numbers: &[usize], revision: &str) {
         for number in numbers {
-            self.wait_apply(*number, |apply| {
+            self.wait_apply_status(*number, |apply| {
                 apply.state() == State::Applied && apply.revision == revision
             });
         }
@@ -104,12 +104,12 @@ impl Fleet {
 
     /// Waits until the apply status that node `number` reports for itself satisfies `condition`, and returns that
     /// status.
-    pub fn wait_apply(
+    pub fn wait_apply_status(
         &self,
         number: usize,
         condition: impl Fn(&v1::ApplyStatus) -> bool,
     ) -> v1::ApplyStatus {
-        wait_for("the node reports the expected apply status", PATIENCE, || {
+        wait_for("the node reports the expected apply status", FLEET_TIMEOUT, || {
             let status = self.status_of(number)?;
             let local_node = status
                 .nodes
@@ -128,25 +128,25 @@ impl Fleet {
     ///
     /// # Errors
     /// Fails unless a complete 200 response arrives within five seconds.
-    pub fn ask(&self, number: usize) -> Result<Answer, Fault> {
-        ask_from(
+    pub fn http_get(&self, number: usize) -> Result<HttpResponse, RequestError> {
+        http_get_from(
             &self.outside,
-            self.node(number).traffic(),
+            self.node(number).traffic_address(),
             Duration::from_secs(5),
         )
     }
 
     /// Waits until every node serves the spec with `marker`.
     pub fn wait_served(&self, marker: &str) {
-        self.wait_served_by(&self.numbers(), marker);
+        self.wait_served_by(&self.node_numbers(), marker);
     }
 
     /// Waits until each of the nodes `numbers` serves the spec with `marker`.
     pub fn wait_served_by(&self, numbers: &[usize], marker: &str) {
         for number in numbers {
-            wait_for("the node serves the spec", PATIENCE, || {
-                match self.ask(*number) {
-                    Ok(response) if response.header(MARKER) == Some(marker) => Ok(()),
+            wait_for("the node serves the spec", FLEET_TIMEOUT, || {
+                match self.http_get(*number) {
+                    Ok(response) if response.header(MARKER_HEADER) == Some(marker) => Ok(()),
                     other => Err(format!("node {number}: {other:?}")),
                 }
             });
@@ -156,11 +156,11 @@ impl Fleet {
     /// Asserts that node `number` currently serves the spec with `marker`.
     #[track_caller]
     pub fn assert_serves(&self, number: usize, marker: &str) {
-        let response = self.ask(number);
+        let response = self.http_get(number);
         let served = response
             .as_ref()
             .ok()
-            .and_then(|response| response.header(MARKER));
+            .and_then(|response| response.header(MARKER_HEADER));
         assert_eq!(served, Some(marker), "node {number}: {response:?}");
     }
 }

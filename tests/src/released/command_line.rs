@@ -5,16 +5,16 @@ use std::path::Path;
 use std::process::Command;
 
 /// The maximum indentation of an option in the help. Descriptions are indented further.
-const INDENT: usize = 6;
+const MAX_OPTION_INDENT: usize = 6;
 
 /// Returns a command line for each command, and one for each spelling of each of its options. The latter end in
 /// `--help`, so that they parse without the command's required arguments.
 ///
 /// # Panics
 /// Panics if an argument has a value name for which no example is defined.
-pub fn offered(program: &Path) -> BTreeSet<String> {
+pub fn accepted_command_lines(program: &Path) -> BTreeSet<String> {
     let mut lines = BTreeSet::new();
-    let global_options = options(&help(program, &[]));
+    let global_options = parse_options(&help(program, &[]));
     walk(program, &[], &global_options, &mut lines);
     lines
 }
@@ -28,27 +28,27 @@ fn help(program: &Path, path: &[String]) -> String {
 /// each subcommand gets a single line with all of them.
 fn walk(program: &Path, path: &[String], global_options: &[HelpOption], lines: &mut BTreeSet<String>) {
     let help = help(program, path);
-    let mut local_options = options(&help);
+    let mut local_options = parse_options(&help);
     local_options.retain(|option| path.is_empty() || !global_options.contains(option));
-    let local_options = local_options.iter().flat_map(HelpOption::ways);
+    let local_options = local_options.iter().flat_map(HelpOption::spellings);
     let global_arguments = global_options.iter().filter(|_| !path.is_empty());
-    let global_arguments = global_arguments.filter_map(|option| option.ways().pop());
+    let global_arguments = global_arguments.filter_map(|option| option.spellings().pop());
     let global_arguments = global_arguments.collect::<Vec<_>>().join(" ");
     for spelling in local_options.chain(Some(global_arguments).filter(|joined| !joined.is_empty())) {
         let arguments = path.iter().map(String::as_str);
         let arguments: Vec<_> = arguments.chain([spelling.as_str(), "--help"]).collect();
         lines.insert(arguments.join(" "));
     }
-    for command in commands(&help) {
+    for command in subcommands(&help) {
         walk(program, &[path, &[command]].concat(), global_options, lines);
     }
     if !help.contains(" <COMMAND>") {
-        lines.extend(calls(path, &help));
+        lines.extend(usage_examples(path, &help));
     }
 }
 
 /// Returns the subcommands in `help`. The top-level help groups them under several headings.
-fn commands(help: &str) -> Vec<String> {
+fn subcommands(help: &str) -> Vec<String> {
     let mut names = Vec::new();
     let mut is_list = false;
     for line in help.lines() {
@@ -67,8 +67,8 @@ fn commands(help: &str) -> Vec<String> {
     names
 }
 
-/// Fills the `Usage:` line with example values, once without and once with the optional arguments.
-fn calls(path: &[String], help: &str) -> [String; 2] {
+/// Fills the `PatternUsage:` line with example values, once without and once with the optional arguments.
+fn usage_examples(path: &[String], help: &str) -> [String; 2] {
     let usage = help.lines().find_map(|line| line.strip_prefix("Usage: "));
     let tokens = usage.unwrap_or_default().split(' ').skip(1 + path.len());
     let tokens: Vec<_> = match path.join(" ").as_str() {
@@ -92,7 +92,7 @@ fn calls(path: &[String], help: &str) -> [String; 2] {
             option if option.starts_with("--") => option,
             value_name => {
                 let value_name = value_name.trim_matches(['<', '>', '.']);
-                first_value(help, value_name).unwrap_or_else(|| example(value_name))
+                first_possible_value(help, value_name).unwrap_or_else(|| example_value(value_name))
             }
         });
         let path = path.iter().map(String::as_str);
@@ -102,7 +102,7 @@ fn calls(path: &[String], help: &str) -> [String; 2] {
 
 /// Returns the first possible value of the argument `value_name`, from a line such as `[NAME] ... [possible values:
 /// shop, site]`.
-fn first_value<'h>(help: &'h str, value_name: &str) -> Option<&'h str> {
+fn first_possible_value<'h>(help: &'h str, value_name: &str) -> Option<&'h str> {
     let argument = help.lines().map(str::trim_start).find(|line| {
         let name = line.strip_prefix(['[', '<']);
         let rest = name.and_then(|name| name.strip_prefix(value_name));
@@ -115,17 +115,17 @@ fn first_value<'h>(help: &'h str, value_name: &str) -> Option<&'h str> {
 /// An option in the help output, such as `-m, --comment <TEXT>` or `--wait [<DURATION>]`.
 #[derive(PartialEq)]
 struct HelpOption {
-    head: String,
+    signature: String,
     values: Vec<String>,
 }
 
-fn options(help: &str) -> Vec<HelpOption> {
+fn parse_options(help: &str) -> Vec<HelpOption> {
     let mut options: Vec<HelpOption> = Vec::new();
     let mut description = String::new();
     // The trailing empty line terminates the description of the last option.
     for line in help.lines().chain([""]) {
         let text = line.trim_start();
-        let is_option = text.starts_with('-') && line.len() - text.len() <= INDENT;
+        let is_option = text.starts_with('-') && line.len() - text.len() <= MAX_OPTION_INDENT;
         if is_option || text.is_empty() {
             if let Some(last) = options.last_mut() {
                 last.values.extend(possible_values(&description));
@@ -135,7 +135,7 @@ fn options(help: &str) -> Vec<HelpOption> {
         if is_option {
             let signature = text.split("  ").next().unwrap_or_default();
             options.push(HelpOption {
-                head: signature.to_owned(),
+                signature: signature.to_owned(),
                 values: Vec::new(),
             });
         }
@@ -153,15 +153,15 @@ fn possible_values(description: &str) -> Vec<String> {
 }
 
 impl HelpOption {
-    fn ways(&self) -> Vec<String> {
-        let (names, value_name) = match self.head.split_once(['<', '[']) {
+    fn spellings(&self) -> Vec<String> {
+        let (names, value_name) = match self.signature.split_once(['<', '[']) {
             Some((names, value_name)) => (names, Some(value_name)),
-            None => (self.head.as_str(), None),
+            None => (self.signature.as_str(), None),
         };
-        let allows_no_value = value_name.is_none() || self.head.contains('[');
+        let allows_no_value = value_name.is_none() || self.signature.contains('[');
         let value_name = value_name.map(|value_name| value_name.trim_matches(['<', '>', ']', '.']));
         let values = match value_name {
-            Some(value_name) if self.values.is_empty() => vec![example(value_name)],
+            Some(value_name) if self.values.is_empty() => vec![example_value(value_name)],
             Some(_) => self.values.iter().map(String::as_str).collect(),
             None => Vec::new(),
         };
@@ -175,7 +175,7 @@ impl HelpOption {
 }
 
 /// Returns a valid value for the placeholder `value_name`.
-fn example(value_name: &str) -> &'static str {
+fn example_value(value_name: &str) -> &'static str {
     match value_name {
         "BACKEND" => "app",
         "CMD" => "true",

@@ -14,45 +14,45 @@ use hafleet_api::v1::{self, apply_status};
 use jiff::Timestamp;
 
 use super::Release;
-use super::answers::{Answer, Exchange};
+use super::responses::{RecordedCommand, RecordedExchange};
 use crate::agent::{PORT, log_tail};
-use crate::backend::Backend;
-use crate::client::{Client, Finished};
+use crate::backend::BackendServer;
+use crate::client::{CliClient, CommandOutput};
 use crate::clock;
 use crate::deadline::wait_for;
-use crate::machine::hafleet;
+use crate::host::hafleet_binary;
 use crate::namespace::Namespace;
-use crate::scratch::Scratch;
+use crate::scratch::ScratchDir;
 
 /// The archive that contains a release's fleet.
-pub const ARCHIVE: &str = "fleet.tar.gz";
+pub const FLEET_ARCHIVE: &str = "fleet.tar.gz";
 /// The archive of a fleet created by `hafleet init`.
-pub const MADE_BY_INIT: &str = "by-init.tar.gz";
+pub const INIT_ARCHIVE: &str = "by-init.tar.gz";
 /// The placeholder in the archive's text files for the directory that it is unpacked into.
-pub const PLACE: &str = "@DIR@";
+pub const DIR_PLACEHOLDER: &str = "@DIR@";
 const NODES: [&str; 3] = ["lb1", "lb2", "lb3"];
 const SERVER_PORT: u16 = 9000;
 /// The lb-agent-compatible API of the first node.
-const LB_AGENT: &str = "http://127.0.0.1:6666";
+const LB_AGENT_URL: &str = "http://127.0.0.1:6666";
 /// The time allowed for the fleet to become ready.
-const LIMIT: Duration = Duration::from_secs(60);
+const READY_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Three nodes on 127.0.0.11 to 127.0.0.13, and the backend servers of their spec.
 #[derive(Debug)]
-pub struct OldFleet {
+pub struct RestoredFleet {
     agents: Vec<Child>,
-    servers: Vec<Backend>,
+    servers: Vec<BackendServer>,
     /// The fake clock's environment, for agents and commands.
     environment: BTreeMap<String, String>,
     namespace: Namespace,
-    scratch: Scratch,
+    scratch: ScratchDir,
 }
 
-impl OldFleet {
+impl RestoredFleet {
     /// Unpacks the fleet of `release` and starts its agents with their clocks set to `now`. The first agent serves the
     /// lb-agent-compatible API for the backend `site`.
     pub fn start(release: &Release, now: Timestamp) -> Self {
-        let scratch = Scratch::new();
+        let scratch = ScratchDir::new();
         let fleet_dir = scratch.directory("fleet");
         // Agents must regenerate HAProxy's certificates and keepalived's configuration from their stores.
         let status = Command::new("tar")
@@ -62,35 +62,35 @@ impl OldFleet {
                 "--exclude=*/vrrp/keepalived.conf",
                 "-xzf",
             ])
-            .arg(release.path(ARCHIVE))
+            .arg(release.path(FLEET_ARCHIVE))
             .arg("-C")
             .arg(&fleet_dir)
             .status();
         assert!(status.expect("tar should start").success(), "{release:?}");
-        replace(&fleet_dir, PLACE, &fleet_dir.display().to_string());
+        replace_in_files(&fleet_dir, DIR_PLACEHOLDER, &fleet_dir.display().to_string());
         let clock_file = scratch.path().join("clock");
         let offset_secs = now.as_second() - Timestamp::now().as_second();
         let mut fleet = Self {
             agents: Vec::new(),
             servers: Vec::new(),
-            environment: clock::showing(&clock_file, offset_secs),
+            environment: clock::env_with_offset(&clock_file, offset_secs),
             namespace: Namespace::new("released"),
             scratch,
         };
         add_vip_subnet(&fleet.namespace);
         for last_octet in 21..=24 {
             let address = SocketAddr::from(([127, 0, 0, last_octet], SERVER_PORT));
-            let server = Backend::start(&fleet.namespace, address, "a server");
+            let server = BackendServer::start(&fleet.namespace, address, "a server");
             fleet.servers.push(server);
         }
         NODES.into_iter().for_each(|node| fleet.start_agent(node));
-        fleet.wait_whole();
+        fleet.wait_ready();
         fleet
     }
 
     fn start_agent(&mut self, node: &str) {
         let log = File::create(self.log(node)).expect("agent log should be writable");
-        let mut command = Command::new(hafleet());
+        let mut command = Command::new(hafleet_binary());
         command
             .args(["agent", "--config"])
             .arg(self.directory().join(node).join("agent.toml"))
@@ -107,8 +107,8 @@ impl OldFleet {
     }
 
     /// Waits until all nodes are up, a leader is elected, and every HAProxy runs the spec.
-    fn wait_whole(&self) {
-        wait_for("the restored fleet is ready", LIMIT, || {
+    fn wait_ready(&self) {
+        wait_for("the restored fleet is ready", READY_TIMEOUT, || {
             let logs = NODES
                 .map(|node| log_tail(&self.log(node), 10))
                 .join("\n---\n");
@@ -139,9 +139,9 @@ impl OldFleet {
         self.scratch.path().join(format!("{node}.log"))
     }
 
-    fn client(&self) -> Client<'_> {
+    fn client(&self) -> CliClient<'_> {
         let endpoint = |last_octet| format!("{}:{PORT}", Ipv4Addr::new(127, 0, 0, last_octet));
-        Client {
+        CliClient {
             namespace: Some(&self.namespace),
             endpoints: vec![endpoint(11), endpoint(12)],
             identity: Some(self.directory().join("admin")),
@@ -153,11 +153,11 @@ impl OldFleet {
     pub fn curl(&self, arguments: &[&str]) -> String {
         let mut curl = Command::new("curl");
         curl.args(["-sk", "--max-time", "10"]).args(arguments);
-        self.client().finish(curl).stdout
+        self.client().run_command(curl).stdout
     }
 
     /// Runs `hafleet` with `arguments` as the fleet's admin.
-    pub fn run(&self, arguments: &[&str]) -> Finished {
+    pub fn run(&self, arguments: &[&str]) -> CommandOutput {
         self.client().run_with(arguments, |command| {
             command.envs(&self.environment);
         })
@@ -165,9 +165,9 @@ impl OldFleet {
 
     /// Runs `hafleet` with the arguments `command`, and records its JSON output even if it fails. [`DIR_PLACEHOLDER`]
     /// is replaced with the fleet's directory.
-    pub fn ask(&self, command: &[String]) -> Answer {
+    pub fn record_command(&self, command: &[String]) -> RecordedCommand {
         let directory = self.directory().display().to_string();
-        let arguments = command.iter().map(|argument| argument.replace(PLACE, &directory));
+        let arguments = command.iter().map(|argument| argument.replace(DIR_PLACEHOLDER, &directory));
         let arguments: Vec<_> = arguments.collect();
         let arguments = arguments.iter().map(String::as_str);
         let output = self.run(&arguments.chain(["--output", "json"]).collect::<Vec<_>>());
@@ -175,7 +175,7 @@ impl OldFleet {
             "" => output.stderr.lines().last().unwrap_or_default(),
             stdout => stdout,
         };
-        Answer {
+        RecordedCommand {
             command: command.to_vec(),
             exit_status: output.code.expect("command should not be killed by a signal"),
             answer: serde_json::from_str(json)
@@ -185,8 +185,8 @@ impl OldFleet {
 
     /// Sends the request of a recorded exchange to the first node's lb-agent-compatible API, and returns the new
     /// exchange.
-    pub fn send(&self, request: &Exchange) -> Exchange {
-        let Exchange {
+    pub fn replay(&self, request: &RecordedExchange) -> RecordedExchange {
+        let RecordedExchange {
             method, path, body, ..
         } = request;
         let body_file = self.scratch.file("sent", body);
@@ -204,10 +204,10 @@ impl OldFleet {
             curl.arg("--data-binary")
                 .arg(format!("@{}", body_file.display()));
         }
-        curl.arg(format!("{LB_AGENT}{path}"));
-        let output = self.client().finish(curl).expect_code(0);
+        curl.arg(format!("{LB_AGENT_URL}{path}"));
+        let output = self.client().run_command(curl).expect_code(0);
         let (response, status) = output.stdout.rsplit_once('\n').expect("curl should print the status code");
-        Exchange {
+        RecordedExchange {
             status: status.parse().expect("curl should print the status code"),
             answer: serde_json::from_str(response).expect("response should be JSON"),
             ..request.clone()
@@ -215,7 +215,7 @@ impl OldFleet {
     }
 }
 
-impl Drop for OldFleet {
+impl Drop for RestoredFleet {
     fn drop(&mut self) {
         for agent in &mut self.agents {
             let _ = agent.kill();
@@ -236,11 +236,11 @@ pub fn add_vip_subnet(namespace: &Namespace) {
 }
 
 /// Replaces `from` with `to` in all text files below `directory`.
-pub fn replace(directory: &Path, from: &str, to: &str) {
+pub fn replace_in_files(directory: &Path, from: &str, to: &str) {
     for entry in fs::read_dir(directory).expect("directory should be accessible").flatten() {
         let path = entry.path();
         if path.is_dir() {
-            replace(&path, from, to);
+            replace_in_files(&path, from, to);
         } else if let Ok(text) = fs::read_to_string(&path)
             && text.contains(from)
         {

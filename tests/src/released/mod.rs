@@ -1,12 +1,12 @@
 //! Backward compatibility checks against the snapshots in `tests/released`, which has one directory per release.
 //!
 //! - [`fleet`]: restores a release's stored fleet and runs it with the binary under test.
-//! - [`responses`]: recorded responses, and their comparison with current ones.
-//! - [`command_line`]: the command lines that a binary accepts.
+//! - [`responses`]: recorded_outcome responses, and their comparison with current ones.
+//! - [`command_line_page`]: the command lines that a binary accepts.
 //! - [`protocol`]: the protobuf messages, fields and RPCs.
 //! - [`schema`]: the properties of the spec.
 
-pub mod answers;
+pub mod responses;
 pub mod command_line;
 pub mod fleet;
 pub mod protocol;
@@ -21,7 +21,7 @@ use serde::Serialize;
 use serde::de::DeserializeOwned;
 use serde_json::Value;
 
-use crate::machine::repository;
+use crate::host::repository_root;
 
 /// The snapshot directory of one release.
 #[derive(Debug, Clone)]
@@ -35,7 +35,7 @@ impl Release {
     /// # Panics
     /// Panics if there are none.
     pub fn all() -> Vec<Self> {
-        let entries = fs::read_dir(Self::folder()).expect("tests/released should be readable");
+        let entries = fs::read_dir(Self::root_dir()).expect("tests/released should be readable");
         let directories = entries.flatten().map(|entry| entry.path());
         let mut directories: Vec<_> = directories.filter(|path| path.is_dir()).collect();
         directories.sort();
@@ -49,7 +49,7 @@ impl Release {
     /// Returns the release called `name`, whose directory need not exist yet.
     pub fn named(name: &str) -> Self {
         Self {
-            directory: Self::folder().join(name),
+            directory: Self::root_dir().join(name),
         }
     }
 
@@ -60,8 +60,8 @@ impl Release {
         }
     }
 
-    fn folder() -> PathBuf {
-        repository().join("tests/released")
+    fn root_dir() -> PathBuf {
+        repository_root().join("tests/released")
     }
 
     pub fn name(&self) -> String {
@@ -95,32 +95,32 @@ impl Release {
     pub fn last_write(&self) -> Timestamp {
         let stored: Value = self.json("stored.json");
         let mut write_times = Vec::new();
-        find_times(&stored, &mut write_times);
+        collect_write_times(&stored, &mut write_times);
         write_times.into_iter().max().expect("stored.json should contain a write time")
     }
 
     /// Writes `lines` to `file`.
-    pub fn keep_lines(&self, file: &str, lines: &BTreeSet<String>) {
+    pub fn write_lines(&self, file: &str, lines: &BTreeSet<String>) {
         let lines: Vec<_> = lines.iter().map(String::as_str).collect();
         fs::write(self.path(file), lines.join("\n") + "\n").expect("release file should be writable");
     }
 
     /// Writes `value` to `file` as pretty-printed JSON.
-    pub fn keep(&self, file: &str, value: &impl Serialize) {
+    pub fn write_json(&self, file: &str, value: &impl Serialize) {
         let text = serde_json::to_string_pretty(value).expect("value should serialize to JSON");
         fs::write(self.path(file), text + "\n").expect("release file should be writable");
     }
 }
 
 /// Collects all `written_at` timestamps in `value`.
-fn find_times(value: &Value, times: &mut Vec<Timestamp>) {
+fn collect_write_times(value: &Value, times: &mut Vec<Timestamp>) {
     match value {
         Value::Object(object) => {
             let time = object.get("written_at").and_then(Value::as_str);
             times.extend(time.map(|time| time.parse::<Timestamp>().expect("timestamp should be valid")));
-            object.values().for_each(|child| find_times(child, times));
+            object.values().for_each(|child| collect_write_times(child, times));
         }
-        Value::Array(items) => items.iter().for_each(|child| find_times(child, times)),
+        Value::Array(items) => items.iter().for_each(|child| collect_write_times(child, times)),
         _ => {}
     }
 }

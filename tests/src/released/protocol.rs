@@ -7,16 +7,16 @@ use protox::prost_reflect::{
     DescriptorPool, EnumDescriptor, FieldDescriptor, Kind, MessageDescriptor, ServiceDescriptor,
 };
 
-use crate::machine::repository;
+use crate::host::repository_root;
 
 /// Returns the lines for the current contents of `proto/`.
 ///
 /// # Panics
 /// Panics if the files do not compile.
-pub fn offered() -> BTreeSet<String> {
-    let root = repository().join("proto");
+pub fn protocol_lines() -> BTreeSet<String> {
+    let root = repository_root().join("proto");
     let mut files = Vec::new();
-    find(&root, &mut files);
+    find_proto_files(&root, &mut files);
     let compiled = protox::compile(files, [&root]).expect("proto files should compile");
     let pool = DescriptorPool::from_file_descriptor_set(compiled).expect("descriptor set should be complete");
     let is_hafleet_package = |package: &str| package.starts_with("hafleet.");
@@ -24,21 +24,21 @@ pub fn offered() -> BTreeSet<String> {
     let messages = messages.filter(|message| is_hafleet_package(message.package_name()));
     let enums = pool.all_enums();
     let enums = enums.filter(|descriptor| is_hafleet_package(descriptor.package_name()));
-    let lines = messages.flat_map(|message| fields(&message));
-    let lines = lines.chain(enums.flat_map(|descriptor| values_of(&descriptor)));
+    let lines = messages.flat_map(|message| message_lines(&message));
+    let lines = lines.chain(enums.flat_map(|descriptor| enum_lines(&descriptor)));
     lines
-        .chain(pool.services().flat_map(|service| calls(&service)))
+        .chain(pool.services().flat_map(|service| service_lines(&service)))
         .collect()
 }
 
-fn find(directory: &PathBuf, files: &mut Vec<PathBuf>) {
+fn find_proto_files(directory: &PathBuf, files: &mut Vec<PathBuf>) {
     for entry in std::fs::read_dir(directory)
         .expect("proto directory should be readable")
         .flatten()
     {
         let path = entry.path();
         match path.extension() {
-            _ if path.is_dir() => find(&path, files),
+            _ if path.is_dir() => find_proto_files(&path, files),
             Some(extension) if extension == "proto" => files.push(path),
             _ => {}
         }
@@ -47,17 +47,17 @@ fn find(directory: &PathBuf, files: &mut Vec<PathBuf>) {
 
 /// Returns `message PACKAGE.NAME: NUMBER FIELD TYPE` for each field, and a line for the message itself, which may have
 /// no fields.
-fn fields(message: &MessageDescriptor) -> Vec<String> {
+fn message_lines(message: &MessageDescriptor) -> Vec<String> {
     let name = message.full_name();
     let field = |field: FieldDescriptor| {
         let (number, field_name) = (field.number(), field.name());
-        format!("message {name}: {number} {field_name} {}", type_of(&field))
+        format!("message {name}: {number} {field_name} {}", field_type(&field))
     };
     let fields = message.fields().map(field);
     fields.chain([format!("message {name}")]).collect()
 }
 
-fn type_of(field: &FieldDescriptor) -> String {
+fn field_type(field: &FieldDescriptor) -> String {
     let kind = match field.kind() {
         Kind::Message(message) => message.full_name().to_owned(),
         Kind::Enum(descriptor) => descriptor.full_name().to_owned(),
@@ -72,7 +72,7 @@ fn type_of(field: &FieldDescriptor) -> String {
 }
 
 /// Returns `enum PACKAGE.NAME: NUMBER VALUE` for each value.
-fn values_of(descriptor: &EnumDescriptor) -> Vec<String> {
+fn enum_lines(descriptor: &EnumDescriptor) -> Vec<String> {
     let name = descriptor.full_name();
     let values = descriptor.values();
     values
@@ -81,7 +81,7 @@ fn values_of(descriptor: &EnumDescriptor) -> Vec<String> {
 }
 
 /// Returns `call PACKAGE.SERVICE/METHOD: REQUEST -> RESPONSE` for each RPC.
-fn calls(service: &ServiceDescriptor) -> Vec<String> {
+fn service_lines(service: &ServiceDescriptor) -> Vec<String> {
     let stream_prefix = |is_stream| if is_stream { "stream " } else { "" };
     let lines = service.methods().map(|method| {
         format!(

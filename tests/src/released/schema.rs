@@ -6,28 +6,28 @@ use std::collections::BTreeSet;
 use serde_json::Value;
 
 /// The suffix of a line that marks a property as required.
-const REQUIRED: &str = " is required";
+const REQUIRED_SUFFIX: &str = " is required";
 
 /// Flattens `schema` into lines of three forms:
 ///
 /// - `frontends[].binds[].port: integer`: the property accepts any value of this type.
 /// - `backends[].balance: "source"`: the property accepts this value.
 /// - `frontends[].name is required`: the property must be present if its parent object is.
-pub fn offered(schema: &Value) -> BTreeSet<String> {
-    let mut walker = Walk {
+pub fn schema_lines(schema: &Value) -> BTreeSet<String> {
+    let mut walker = SchemaWalker {
         schema,
         lines: BTreeSet::new(),
-        under_way: Vec::new(),
+        ref_stack: Vec::new(),
     };
-    walker.see("", schema);
+    walker.visit("", schema);
     walker.lines
 }
 
 /// Returns the lines of `released` that `current` no longer accepts, and new requirements that would reject a
 /// previously valid spec.
-pub fn broken<'a>(released: &'a BTreeSet<String>, current: &'a BTreeSet<String>) -> Vec<&'a String> {
+pub fn breaking_changes<'a>(released: &'a BTreeSet<String>, current: &'a BTreeSet<String>) -> Vec<&'a String> {
     let (required, accepted): (BTreeSet<_>, BTreeSet<_>) =
-        released.iter().partition(|line| line.ends_with(REQUIRED));
+        released.iter().partition(|line| line.ends_with(REQUIRED_SUFFIX));
     let is_accepted = |line: &String| {
         // Accepting any string covers a specific string that was accepted before.
         let any_string = line
@@ -41,33 +41,33 @@ pub fn broken<'a>(released: &'a BTreeSet<String>, current: &'a BTreeSet<String>)
         released.contains(&format!("{parent}: object"))
     };
     let newly_required = current.iter().filter(|line| {
-        let path = line.strip_suffix(REQUIRED);
+        let path = line.strip_suffix(REQUIRED_SUFFIX);
         path.is_some_and(parent_existed) && !required.contains(line)
     });
     removed.chain(newly_required).collect()
 }
 
-struct Walk<'a> {
+struct SchemaWalker<'a> {
     schema: &'a Value,
     lines: BTreeSet<String>,
     /// The definitions that are being visited, to stop recursive references.
-    under_way: Vec<&'a str>,
+    ref_stack: Vec<&'a str>,
 }
 
-impl<'a> Walk<'a> {
-    fn see(&mut self, path: &str, node: &'a Value) {
+impl<'a> SchemaWalker<'a> {
+    fn visit(&mut self, path: &str, node: &'a Value) {
         if let Some(name) = node["$ref"].as_str() {
-            if !self.under_way.contains(&name) {
-                self.under_way.push(name);
+            if !self.ref_stack.contains(&name) {
+                self.ref_stack.push(name);
                 let definition = self.schema.pointer(name.trim_start_matches('#'));
-                self.see(path, definition.expect("$ref should resolve"));
-                self.under_way.pop();
+                self.visit(path, definition.expect("$ref should resolve"));
+                self.ref_stack.pop();
             }
             return;
         }
         for combinator in ["anyOf", "oneOf", "allOf"] {
             for node in node[combinator].as_array().into_iter().flatten() {
-                self.see(path, node);
+                self.visit(path, node);
             }
         }
         let values = node["enum"].as_array().into_iter().flatten();
@@ -85,14 +85,14 @@ impl<'a> Walk<'a> {
         }
         let required = node["required"].as_array().into_iter().flatten();
         for name in required.filter_map(Value::as_str) {
-            self.lines.insert(format!("{path}.{name}{REQUIRED}"));
+            self.lines.insert(format!("{path}.{name}{REQUIRED_SUFFIX}"));
         }
         for (name, node) in node["properties"].as_object().into_iter().flatten() {
-            self.see(&format!("{path}.{name}"), node);
+            self.visit(&format!("{path}.{name}"), node);
         }
         for (key, suffix) in [("items", "[]"), ("additionalProperties", ".*")] {
             if node[key].is_object() {
-                self.see(&format!("{path}{suffix}"), &node[key]);
+                self.visit(&format!("{path}{suffix}"), &node[key]);
             }
         }
     }
@@ -125,7 +125,7 @@ mod tests {
 
     #[test]
     fn schema_is_flattened_into_lines() {
-        let lines = offered(&released());
+        let lines = schema_lines(&released());
         for line in [
             ".version: integer",
             ".version is required",
@@ -142,8 +142,8 @@ mod tests {
         let breaks = |change: fn(&mut Value)| {
             let mut current = released();
             change(&mut current);
-            let (released, current) = (offered(&released()), offered(&current));
-            let broken = broken(&released, &current).into_iter();
+            let (released, current) = (schema_lines(&released()), schema_lines(&current));
+            let broken = breaking_changes(&released, &current).into_iter();
             broken.cloned().collect::<Vec<_>>()
         };
         let none: [&str; 0] = [];

@@ -1,40 +1,40 @@
 //! The admission record of certified users and nodes, its use in revocation, and temporary access.
 
 use hafleet_api::v1;
-use hafleet_tests::client::Finished;
-use hafleet_tests::fleet::PATIENCE;
-use hafleet_tests::machine::previous_hafleet;
-use hafleet_tests::{Client, Fleet, wait_until};
+use hafleet_tests::client::CommandOutput;
+use hafleet_tests::fleet::FLEET_TIMEOUT;
+use hafleet_tests::host::previous_hafleet;
+use hafleet_tests::{CliClient, Fleet, wait_until};
 use serde_json::Value;
 
 /// Creates an intermediate CA in `fleet`, so that its agents can issue certificates.
 fn add_intermediate(fleet: &Fleet) {
-    let authority = fleet.authority().directory().display().to_string();
+    let authority = fleet.ca().directory().display().to_string();
     let created = fleet
         .client()
         .run(&["pki", "issuer", "--authority", &authority]);
     created.expect_code(0);
-    wait_until("every node has the intermediate CA", PATIENCE, || {
+    wait_until("every node has the intermediate CA", FLEET_TIMEOUT, || {
         let has_intermediate = |number| {
             fleet
                 .status_of(number)
                 .is_ok_and(|status| !status.issuer.is_empty())
         };
-        fleet.numbers().into_iter().all(has_intermediate)
+        fleet.node_numbers().into_iter().all(has_intermediate)
     });
 }
 
-fn issue(fleet: &Fleet, admin: &Client<'_>, name: &str, options: &[&str]) -> Finished {
-    let out = fleet.authority().directory().with_file_name(name);
+fn issue(fleet: &Fleet, admin: &CliClient<'_>, name: &str, options: &[&str]) -> CommandOutput {
+    let out = fleet.ca().directory().with_file_name(name);
     let out = out.display().to_string();
     let command = ["pki", "issue", "--person", name, "--out", &out];
     admin.run(&[&command[..], options].concat())
 }
 
-fn join(fleet: &Fleet, token: &str, node: &str) -> Finished {
+fn join(fleet: &Fleet, token: &str, node: &str) -> CommandOutput {
     let token = fleet.scratch().file("token", token).display().to_string();
     let out = fleet.scratch().path().join(node).display().to_string();
-    let joining_node = Client {
+    let joining_node = CliClient {
         namespace: Some(fleet.outside()),
         endpoints: Vec::new(),
         identity: None,
@@ -57,26 +57,26 @@ fn join(fleet: &Fleet, token: &str, node: &str) -> Finished {
 fn revoking_an_admin_cancels_tokens_and_lists_admissions_without_quorum() {
     let fleet = Fleet::builder().start();
     add_intermediate(&fleet);
-    let (ada, bob) = (fleet.client_of(1), fleet.client_as("bob", &[2]));
+    let (ada, bob) = (fleet.client_for(1), fleet.client_as("bob", &[2]));
     issue(&fleet, &ada, "bob", &["--role", "admin"]).expect_code(0);
     issue(&fleet, &bob, "backup", &["--role", "admin"]).expect_code(0);
     issue(&fleet, &fleet.client_as("backup", &[2]), "mallory", &[]).expect_code(0);
-    let token = |admin: &Client<'_>| admin.run(&["pki", "token", "create"]).expect_code(0).stdout;
+    let token = |admin: &CliClient<'_>| admin.run(&["pki", "token", "create"]).expect_code(0).stdout;
     join(&fleet, &token(&bob), "n8").expect_code(0);
     let (unused, on_stopped_node) = (token(&fleet.client_as("bob", &[1])), token(&bob));
     let ada_token = token(&ada);
 
     // Node 1 receives the record in the background and keeps it across a restart.
-    let record = fleet.node(1).settings().data().join("admissions.json");
-    wait_until("node 1 has stored the record", PATIENCE, || {
+    let record = fleet.node(1).settings().data_dir().join("admissions.json");
+    wait_until("node 1 has stored the record", FLEET_TIMEOUT, || {
         std::fs::read_to_string(&record).is_ok_and(|text| text.contains("node/n8"))
     });
     fleet
-        .numbers()
+        .node_numbers()
         .into_iter()
         .for_each(|number| fleet.kill_agent(number));
-    fleet.restart(1);
-    wait_until("node 1 responds", PATIENCE, || ada.status().is_ok());
+    fleet.restart_agent(1);
+    wait_until("node 1 responds", FLEET_TIMEOUT, || ada.status().is_ok());
 
     let revoked = ada
         .run(&["pki", "revoke", "--person", "bob"])
@@ -88,15 +88,15 @@ fn revoking_an_admin_cancels_tokens_and_lists_admissions_without_quorum() {
     ] {
         assert!(revoked.stdout.contains(expected), "{revoked}");
     }
-    revoked.expect_complaint(&["cannot list everything", "n2: unreachable"]);
-    join(&fleet, &unused, "n9").expect_refusal(3, &["cancelled"]);
+    revoked.expect_stderr(&["cannot list everything", "n2: unreachable"]);
+    join(&fleet, &unused, "n9").expect_failure(3, &["cancelled"]);
     join(&fleet, &ada_token, "n10").expect_code(0);
 
-    fleet.restart(2);
-    wait_until("node 2 has the revocation list", PATIENCE, || {
+    fleet.restart_agent(2);
+    wait_until("node 2 has the revocation list", FLEET_TIMEOUT, || {
         bob.run(&["nodes"]).stderr.contains("has been revoked")
     });
-    join(&fleet, &on_stopped_node, "n9").expect_refusal(3, &["cancelled"]);
+    join(&fleet, &on_stopped_node, "n9").expect_failure(3, &["cancelled"]);
     let list = ada.run(&["pki", "list", "--output", "json"]).expect_code(0);
     let list: v1::ListAdmissionsResponse = list.json();
     let revoked = list.admissions.iter().filter(|admission| admission.revoked);
@@ -114,12 +114,12 @@ fn misspelled_name_is_revoked_with_a_warning() {
     let revoked = ada.run(&["pki", "revoke", "--person", "Eve", "--output", "json"]);
     let revoked = revoked
         .expect_code(0)
-        .expect_complaint(&["warning", "did you mean \"eve\"?"]);
+        .expect_stderr(&["warning", "did you mean \"eve\"?"]);
     assert_eq!(revoked.json::<Value>()["unknown"][0]["suggestion"], "eve");
     eve.run(&["nodes"]).expect_code(0);
 
     // With the CA key, a name that only the fleet knows needs no --force.
-    let authority = fleet.authority().directory().display().to_string();
+    let authority = fleet.ca().directory().display().to_string();
     let revoke = |name| {
         ada.run(&[
             "pki",
@@ -131,7 +131,7 @@ fn misspelled_name_is_revoked_with_a_warning() {
             name,
         ])
     };
-    revoke("evee").expect_refusal(2, &["Did you mean \"eve\"?"]);
+    revoke("evee").expect_failure(2, &["Did you mean \"eve\"?"]);
     revoke("eve").expect_code(0);
     eve.run(&["nodes"]).expect_code(3);
 }
@@ -139,10 +139,10 @@ fn misspelled_name_is_revoked_with_a_warning() {
 #[test]
 #[ignore = "needs root"]
 fn revoked_admin_gets_no_certificate_from_a_node_that_was_down() {
-    let (fleet, _) = Fleet::serving();
+    let (fleet, _) = Fleet::start_serving();
     add_intermediate(&fleet);
     for name in ["bob", "eve"] {
-        issue(&fleet, &fleet.client_of(1), name, &["--role", "admin"]).expect_code(0);
+        issue(&fleet, &fleet.client_for(1), name, &["--role", "admin"]).expect_code(0);
     }
     fleet.kill_agent(3);
     // The caller's own name is revoked last, regardless of the argument order.
@@ -150,9 +150,9 @@ fn revoked_admin_gets_no_certificate_from_a_node_that_was_down() {
     fleet.client_as("bob", &[1]).run(&revoke).expect_code(0);
     let eve = fleet.client_as("eve", &[3]);
     std::thread::scope(|scope| {
-        scope.spawn(|| fleet.restart(3));
+        scope.spawn(|| fleet.restart_agent(3));
         // Retry without a delay, because the window for this race is a fraction of a second.
-        let deadline = std::time::Instant::now() + PATIENCE;
+        let deadline = std::time::Instant::now() + FLEET_TIMEOUT;
         loop {
             let attempt = issue(&fleet, &eve, "backdoor", &["--role", "admin"]);
             assert!(
@@ -188,19 +188,19 @@ fn temporary_access_cannot_be_extended() {
     .expect_code(0);
     contractor
         .run(&["pki", "renew"])
-        .expect_refusal(2, &["cannot be renewed"]);
+        .expect_failure(2, &["cannot be renewed"]);
     for options in [&[][..], &["--expires-in", "2h"]] {
-        issue(&fleet, &contractor, "friend", options).expect_refusal(3, &["--expires-in"]);
+        issue(&fleet, &contractor, "friend", options).expect_failure(3, &["--expires-in"]);
     }
 
     contractor
         .run(&["pki", "token", "create"])
-        .expect_refusal(3, &["cannot create join tokens"]);
+        .expect_failure(3, &["cannot create join tokens"]);
 
     let issued = issue(&fleet, &contractor, "guest", &["--expires-in", "8s"]).expect_code(0);
     assert!(issued.stdout.contains("access ends at"), "{issued}");
     guest.run(&["nodes"]).expect_code(0);
-    wait_until("access expires although it is used", PATIENCE, || {
+    wait_until("access expires although it is used", FLEET_TIMEOUT, || {
         guest.run(&["nodes"]).stderr.contains("expired")
     });
 }
@@ -213,15 +213,15 @@ fn old_agent_is_protected_from_temporary_certificates_and_many_aliases() {
     };
     let fleet = Fleet::builder().settings(move |settings| {
         if settings.id == "n3" {
-            settings.program.clone_from(&previous);
+            settings.binary.clone_from(&previous);
         }
     });
     let fleet = fleet.start();
     add_intermediate(&fleet);
     let temporary = ["--expires-in", "1h"];
-    issue(&fleet, &fleet.client_of(3), "guest", &temporary)
-        .expect_refusal(3, &["older than 0.4.0"]);
-    issue(&fleet, &fleet.client_of(1), "guest", &temporary).expect_code(0);
+    issue(&fleet, &fleet.client_for(3), "guest", &temporary)
+        .expect_failure(3, &["older than 0.4.0"]);
+    issue(&fleet, &fleet.client_for(1), "guest", &temporary).expect_code(0);
     fleet
         .client_as("guest", &[2])
         .run(&["nodes"])
@@ -234,5 +234,5 @@ fn old_agent_is_protected_from_temporary_certificates_and_many_aliases() {
     fleet
         .client()
         .apply(&spec, &[])
-        .expect_refusal(2, &["upgrade n3 first"]);
+        .expect_failure(2, &["upgrade n3 first"]);
 }

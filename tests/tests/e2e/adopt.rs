@@ -5,23 +5,23 @@ use std::collections::BTreeMap;
 use std::fs;
 use std::time::Duration;
 
-use hafleet_tests::certificate::Certificate;
-use hafleet_tests::existing::{AgentsUnit, Existing, Site, Way};
-use hafleet_tests::scratch::Scratch;
-use hafleet_tests::{machine, wait_for, wait_until};
+use hafleet_tests::certificate::TestCertificate;
+use hafleet_tests::site::{AgentUnit, SiteMachine, Site, Distribution};
+use hafleet_tests::scratch::ScratchDir;
+use hafleet_tests::{host, wait_for, wait_until};
 
-const PATIENCE: Duration = Duration::from_secs(30);
+const TIMEOUT: Duration = Duration::from_secs(30);
 const CONFIG: &str = "/etc/haproxy/haproxy.cfg";
 
 /// The `global` section of Debian's default configuration.
-const DEBIAN: &str = "global\n\tlog /dev/log\tlocal0\n\tchroot /var/lib/haproxy\n\t\
+const DEBIAN_GLOBAL: &str = "global\n\tlog /dev/log\tlocal0\n\tchroot /var/lib/haproxy\n\t\
                       stats socket /run/haproxy/admin.sock mode 660 level admin\n\tstats timeout 30s\n\tuser haproxy\n\t\
                       group haproxy\n\tdaemon\n\n";
 const SOCKET: &str = "/run/haproxy/admin.sock";
 
-fn begin_fleet(machine: &Existing) {
+fn init_fleet(machine: &SiteMachine) {
     let output = machine.hafleet(&["init", "--fleet", "shop"]).expect_code(0);
-    output.expect(&[
+    output.expect_output(&[
         "lb1 of fleet shop",
         "haproxy.service serves here",
         "hafleet adopt",
@@ -37,23 +37,23 @@ fn begin_fleet(machine: &Existing) {
 fn debian_haproxy_is_adopted_and_restored_under_load() {
     let site = Site::new();
     // Some configuration management roles quote section names.
-    let sections = Site::serving()
+    let sections = Site::haproxy_config()
         .replace("frontend web", "frontend \"web\"")
         .replace("backend site", "backend \"site\"");
-    let text = DEBIAN.to_owned() + &sections;
-    let Some(machine) = site.machine(1, Way::Debian, &[("haproxy/haproxy.cfg", &text)]) else {
+    let text = DEBIAN_GLOBAL.to_owned() + &sections;
+    let Some(machine) = site.boot_with_haproxy(1, Distribution::Debian, &[("haproxy/haproxy.cfg", &text)]) else {
         return;
     };
     let rejected = machine.hafleet(&["adopt", "--yes"]).expect_code(3);
-    rejected.expect(&["no node of a fleet yet", "hafleet init --join"]);
+    rejected.expect_output(&["no node of a fleet yet", "hafleet init --join"]);
     let issue = "cd /root && hafleet pki issue --person eve --out eve";
     let missing = machine.run("sh", &["-c", issue]).expect_code(2);
-    missing.expect(&["./pki", "/etc/hafleet/authority", "--authority"]);
+    missing.expect_output(&["./pki", "/etc/hafleet/authority", "--authority"]);
     // The service would run a binary from a world-writable directory as root.
     let init_from_tmp = "cp /usr/local/bin/hafleet /tmp && /tmp/hafleet init --fleet shop";
     let rejected = machine.run("sh", &["-c", init_from_tmp]).expect_code(2);
-    rejected.expect(&["others than root can write /tmp", "/usr/local/bin/hafleet"]);
-    begin_fleet(&machine);
+    rejected.expect_output(&["others than root can write /tmp", "/usr/local/bin/hafleet"]);
+    init_fleet(&machine);
     machine.run("sh", &["-c", issue]).expect_code(0);
 
     // Adoption would activate changes to the file that HAProxy has not loaded yet.
@@ -61,21 +61,21 @@ fn debian_haproxy_is_adopted_and_restored_under_load() {
         .systemd
         .write(CONFIG, &text.replace("50000", "40000"));
     let rejected = machine.hafleet(&["adopt", "--yes"]).expect_code(3);
-    rejected.expect(&[
+    rejected.expect_output(&[
         "Nothing was changed",
         "saved after HAProxy last read it",
         "systemctl reload haproxy.service",
     ]);
     machine.systemd.write(CONFIG, &text);
-    let before = machine.serving_process(SOCKET);
-    machine.systemd.order(&["reload", "haproxy.service"]);
-    wait_until("HAProxy has reloaded the file", PATIENCE, || {
-        machine.serving_process(SOCKET) != before
+    let before = machine.haproxy_pid(SOCKET);
+    machine.systemd.systemctl_checked(&["reload", "haproxy.service"]);
+    wait_until("HAProxy has reloaded the file", TIMEOUT, || {
+        machine.haproxy_pid(SOCKET) != before
     });
 
     assert_eq!(
         machine
-            .tell(SOCKET, "set server site/site2 state maint")
+            .runtime_command(SOCKET, "set server site/site2 state maint")
             .trim(),
         ""
     );
@@ -86,9 +86,9 @@ fn debian_haproxy_is_adopted_and_restored_under_load() {
     let rejected = machine.hafleet(&["adopt", "--dry-run", "--pid", impostor.text.trim()]);
     rejected
         .expect_code(3)
-        .expect(&["was not run", "others than root can write /tmp"]);
+        .expect_output(&["was not run", "others than root can write /tmp"]);
     let dry_run = machine.hafleet(&["adopt", "--dry-run"]).expect_code(0);
-    dry_run.expect(&[
+    dry_run.expect_output(&[
         "was not run: its program is /tmp/haproxy",
         "haproxy.service serves on port 80: HAProxy 2.",
         "stats socket /var/lib/haproxy/haproxy-1.sock",
@@ -98,55 +98,55 @@ fn debian_haproxy_is_adopted_and_restored_under_load() {
     ]);
     assert_eq!(machine.read(CONFIG), text);
 
-    let load = site.load(&[&machine], 300);
+    let load = site.start_load(&[&machine], 300);
     let adopted = machine.hafleet(&["adopt", "--yes"]).expect_code(0);
-    eprintln!("{}took {:?}", adopted.text, adopted.took);
-    adopted.expect(&[
+    eprintln!("{}took {:?}", adopted.text, adopted.elapsed);
+    adopted.expect_output(&[
         "HAProxy serves as before on port 80; 2 of 2 servers are as they were.",
         "hafleet adopt --undo",
     ]);
-    load.stop_whole();
+    load.stop_expecting_no_errors();
     assert_eq!(machine.server_state(SOCKET, "site2"), "MAINT");
     assert_eq!(machine.read(&format!("{CONFIG}.before-hafleet")), text);
     assert!(machine.read(CONFIG).contains("haproxy-1.sock"));
 
     // The agent needs no reload when it starts, and the server in maintenance keeps its state.
-    let process = machine.serving_process(SOCKET);
-    wait_for("the fleet reports HAProxy as up", PATIENCE, || {
+    let process = machine.haproxy_pid(SOCKET);
+    wait_for("the fleet reports HAProxy as up", TIMEOUT, || {
         let status = machine.hafleet(&["status"]);
         match status.code == Some(0) && status.text.contains("up 2.") {
             true => Ok(()),
             false => Err(status.text),
         }
     });
-    assert_eq!(machine.serving_process(SOCKET), process);
+    assert_eq!(machine.haproxy_pid(SOCKET), process);
     // A service or a cron job may have no `HOME`.
     let without_home = "env -i PATH=$PATH hafleet certificate list";
     machine.run("sh", &["-c", without_home]).expect_code(0);
     machine
         .hafleet(&["adopt"])
         .expect_code(3)
-        .expect(&["was taken over on", "--undo"]);
+        .expect_output(&["was taken over on", "--undo"]);
 
     // The adopted configuration becomes the fleet's spec and accepts ordinary commands.
     let merged = machine
         .hafleet(&["adopt", "--merge", "--yes"])
         .expect_code(0);
-    merged.expect(&["their spec now", "None was reloaded"]);
-    assert_eq!(machine.serving_process(SOCKET), process);
+    merged.expect_output(&["their spec now", "None was reloaded"]);
+    assert_eq!(machine.haproxy_pid(SOCKET), process);
     let ready = machine.hafleet(&["server", "ready", "site/site1"]);
-    ready.expect_code(0).expect(&["is back in service already"]);
+    ready.expect_code(0).expect_output(&["is back in service already"]);
 
-    let load = site.load(&[&machine], 300);
+    let load = site.start_load(&[&machine], 300);
     let undone = machine
         .hafleet(&["adopt", "--undo", "--yes"])
         .expect_code(0);
-    undone.expect(&[
+    undone.expect_output(&[
         "comes back",
         "with your own file",
         "hafleet node remove lb1",
     ]);
-    load.stop_whole();
+    load.stop_expecting_no_errors();
     assert_eq!(machine.read(CONFIG), text);
     assert_eq!(
         machine.read(&format!("{CONFIG}.before-hafleet")),
@@ -167,39 +167,39 @@ fn red_hat_config_files_are_merged_under_load() {
     let site = Site::new();
     let global = "global\n    log 127.0.0.1 local2\n    chroot /var/lib/haproxy\n    pidfile /run/haproxy.pid\n    user haproxy\n    \
                   group haproxy\n    daemon\n    stats socket /var/lib/haproxy/stats\n\n";
-    let config = Site::serving();
+    let config = Site::haproxy_config();
     let (defaults, sections) = config.split_at(config.find("frontend").expect("a frontend"));
     let sections = sections.replace(":8001", ":\"$SITE_PORT\"");
     let tls = "\tbind :80\n\tbind :443 ssl crt /etc/haproxy/shop.pem\n";
     let sections = sections.replace("\tbind :80\n", tls);
     let main = format!("{global}{defaults}");
-    let scratch = Scratch::new();
-    let certificate = Certificate::make(scratch.directory("tls"), "shop.example", "ec:prime256v1");
+    let scratch = ScratchDir::new();
+    let certificate = TestCertificate::generate(scratch.directory("tls"), "shop.example", "ec:prime256v1");
     let files = [
         ("haproxy/haproxy.cfg", main.as_str()),
         ("haproxy/conf.d/shop.cfg", &sections),
         ("haproxy/shop.pem", &certificate.pem()),
         ("sysconfig/haproxy", "SITE_PORT=8001\n"),
     ];
-    let Some(machine) = site.packaged_machine(1, Way::RedHat, &files) else {
+    let Some(machine) = site.boot_with_haproxy_and_agent_unit(1, Distribution::RedHat, &files) else {
         return;
     };
     // Some files are not owned by root. The agent needs the capabilities to read them and to preserve their ownership.
     let change_owners = "chown root:haproxy /etc/haproxy/haproxy.cfg && chmod 640 /etc/haproxy/haproxy.cfg && \
                   chown daemon /etc/haproxy/shop.pem && chmod 600 /etc/haproxy/shop.pem";
     machine.run("sh", &["-c", change_owners]).expect_code(0);
-    begin_fleet(&machine);
-    let load = site.load(&[&machine], 300);
+    init_fleet(&machine);
+    let load = site.start_load(&[&machine], 300);
     let adopted = machine.hafleet(&["adopt", "--yes"]).expect_code(0);
-    eprintln!("{}took {:?}", adopted.text, adopted.took);
-    adopted.expect(&[
+    eprintln!("{}took {:?}", adopted.text, adopted.elapsed);
+    adopted.expect_output(&[
         "haproxy.cfg and /etc/haproxy/conf.d/shop.cfg",
         "2 of 2 servers are as they were.",
     ]);
-    load.stop_whole();
+    load.stop_expecting_no_errors();
     assert!(machine.read(CONFIG).contains("backend site"));
     let shop = "/etc/haproxy/conf.d/shop.cfg";
-    assert!(!machine.systemd.file(shop).exists());
+    assert!(!machine.systemd.host_path(shop).exists());
     assert_eq!(machine.read(&format!("{shop}.before-hafleet")), sections);
 
     // A spec change reaches the node, and the environment variable of the service still expands.
@@ -210,33 +210,33 @@ fn red_hat_config_files_are_merged_under_load() {
     machine
         .systemd
         .write("/root/spec.yaml", &spec.replace("50000", "40000"));
-    let load = site.load(&[&machine], 300);
+    let load = site.start_load(&[&machine], 300);
     let applied = machine.hafleet(&["apply", "/root/spec.yaml", "--wait", "20s"]);
-    applied.expect_code(0).expect(&["runs on"]);
-    load.stop_whole();
+    applied.expect_code(0).expect_output(&["runs on"]);
+    load.stop_expecting_no_errors();
     let owner = machine.run("stat", &["-c", "%U:%G %a", CONFIG]);
     assert_eq!(owner.text.trim(), "root:haproxy 640");
-    upgrade(&machine, &spec);
+    assert_upgrade_grants_capabilities(&machine, &spec);
 
     machine
         .hafleet(&["adopt", "--undo", "--yes"])
         .expect_code(0)
-        .expect(&["timeout client 30000"]);
+        .expect_output(&["timeout client 30000"]);
     assert_eq!((machine.read(CONFIG), machine.read(shop)), (main, sections));
     site.wait_served(&machine);
 }
 
 /// Checks that a package upgrade grants the capabilities that the first release of `adopt` omitted.
-fn upgrade(machine: &Existing, spec: &str) {
-    const RIGHTS: &str = "/etc/systemd/system/hafleet.service.d/adopted.conf";
+fn assert_upgrade_grants_capabilities(machine: &SiteMachine, spec: &str) {
+    const DROP_IN: &str = "/etc/systemd/system/hafleet.service.d/adopted.conf";
     let old_drop_in = "[Service]\nUser=root\nGroup=root\n\
                CapabilityBoundingSet=CAP_SYS_PTRACE CAP_DAC_OVERRIDE CAP_DAC_READ_SEARCH CAP_CHOWN CAP_FOWNER CAP_KILL\n\
                ReadWritePaths=/etc/haproxy /var/lib/haproxy\n\
                UnsetEnvironment=HAFLEET_AGENT_HAPROXY__RUNTIME_DIR HAFLEET_AGENT_HAPROXY__SECRETS_DIR\n";
     let restart = || {
-        machine.systemd.order(&["daemon-reload"]);
-        machine.systemd.order(&["restart", "hafleet.service"]);
-        wait_for("the agent has restarted", PATIENCE, || {
+        machine.systemd.systemctl_checked(&["daemon-reload"]);
+        machine.systemd.systemctl_checked(&["restart", "hafleet.service"]);
+        wait_for("the agent has restarted", TIMEOUT, || {
             let status = machine.hafleet(&["status"]);
             match status.code == Some(0) && status.text.contains(" up 2.") {
                 true => Ok(()),
@@ -248,7 +248,7 @@ fn upgrade(machine: &Existing, spec: &str) {
         .systemd
         .write("/root/spec.yaml", &spec.replace("50000", "30000"));
     let apply = || machine.hafleet(&["apply", "/root/spec.yaml", "--wait", "20s"]);
-    machine.systemd.write(RIGHTS, old_drop_in);
+    machine.systemd.write(DROP_IN, old_drop_in);
     restart();
     assert_ne!(
         apply().code,
@@ -256,7 +256,7 @@ fn upgrade(machine: &Existing, spec: &str) {
         "the agent should lack the capabilities before the upgrade"
     );
 
-    let packaging = machine::repository().join("deploy/debian");
+    let packaging = host::repository_root().join("deploy/debian");
     for (file, destination) in [
         ("postinst", "/root/postinst"),
         ("hafleet.sysusers", "/etc/sysusers.d/hafleet.conf"),
@@ -268,14 +268,14 @@ fn upgrade(machine: &Existing, spec: &str) {
         let args = ["/root/postinst", "configure", "0.2.0"];
         machine.run("sh", &args).expect_code(0);
     }
-    assert_eq!(machine.read(RIGHTS).matches("CAP_SETUID").count(), 1);
+    assert_eq!(machine.read(DROP_IN).matches("CAP_SETUID").count(), 1);
     restart();
-    apply().expect_code(0).expect(&["runs on"]);
+    apply().expect_code(0).expect_output(&["runs on"]);
 }
 
 /// Imitates the official HAProxy image: PID 1, an unprivileged user from the start, private mounts, a read-only
 /// configuration and no runtime socket.
-const CONTAINER: &str = "exec unshare --mount --pid --fork --kill-child --mount-proc sh -c '\
+const CONTAINER_SCRIPT: &str = "exec unshare --mount --pid --fork --kill-child --mount-proc sh -c '\
     mount -t tmpfs tmpfs /usr/local/etc && mkdir /usr/local/etc/haproxy && \
     mount --bind /etc/proxy /usr/local/etc/haproxy && mount -o remount,bind,ro /usr/local/etc/haproxy && \
     mount -t tmpfs -o uid=99,gid=99,mode=755 tmpfs /var/lib/haproxy && \
@@ -285,31 +285,31 @@ const CONTAINER: &str = "exec unshare --mount --pid --fork --kill-child --mount-
 #[ignore = "needs root"]
 fn containerized_haproxy_is_adopted_under_load() {
     let site = Site::new();
-    let text = format!("global\n    maxconn 4000\n\n{}", Site::serving());
+    let text = format!("global\n    maxconn 4000\n\n{}", Site::haproxy_config());
     let unit = "[Service]\nExecStart=/bin/sh /etc/proxy.sh\nRestart=always\n";
     let files = [
         ("proxy/haproxy.cfg", text.as_str()),
-        ("proxy.sh", CONTAINER),
+        ("proxy.sh", CONTAINER_SCRIPT),
     ];
-    let agent_unit = AgentsUnit::new(&BTreeMap::new());
+    let agent_unit = AgentUnit::new(&BTreeMap::new());
     let agent_files = agent_unit.files();
     let services = [
         ("proxy.service", unit, files.as_slice()),
         agent_unit.service(&agent_files),
     ];
-    let Some(machine) = site.bare_machine(1, &services) else {
+    let Some(machine) = site.boot_with_services(1, &services) else {
         return;
     };
     let ports = "net.ipv4.ip_unprivileged_port_start=0";
     machine.run("sysctl", &["-w", ports]).expect_code(0);
-    machine.systemd.order(&["start", "proxy.service"]);
+    machine.systemd.systemctl_checked(&["start", "proxy.service"]);
     site.wait_served(&machine);
     machine.hafleet(&["init", "--fleet", "shop"]).expect_code(0);
 
-    let load = site.load(&[&machine], 300);
+    let load = site.start_load(&[&machine], 300);
     let adopted = machine.hafleet(&["adopt", "--yes"]).expect_code(0);
-    eprintln!("{}took {:?}", adopted.text, adopted.took);
-    adopted.expect(&[
+    eprintln!("{}took {:?}", adopted.text, adopted.elapsed);
+    adopted.expect_output(&[
         "A container serves on port 80",
         "/etc/proxy/haproxy.cfg",
         "serves as before on port 80",
@@ -320,13 +320,13 @@ fn containerized_haproxy_is_adopted_under_load() {
     let import = "hafleet spec import /etc/proxy/haproxy.cfg.before-hafleet > /root/spec.yaml";
     machine.run("sh", &["-c", import]).expect_code(0);
     let applied = machine.hafleet(&["apply", "/root/spec.yaml", "--wait", "20s"]);
-    applied.expect_code(0).expect(&["runs on"]);
-    load.stop_whole();
+    applied.expect_code(0).expect_output(&["runs on"]);
+    load.stop_expecting_no_errors();
 
     // The agent finds HAProxy again after the container runtime restarts it.
-    machine.systemd.order(&["restart", "proxy.service"]);
+    machine.systemd.systemctl_checked(&["restart", "proxy.service"]);
     site.wait_served(&machine);
-    wait_for("the agent finds the new HAProxy", PATIENCE, || {
+    wait_for("the agent finds the new HAProxy", TIMEOUT, || {
         let servers = machine.hafleet(&["servers"]);
         match servers.code == Some(0) && servers.text.contains("site1") {
             true => Ok(()),
@@ -345,7 +345,7 @@ fn containerized_haproxy_is_adopted_under_load() {
 #[ignore = "needs root"]
 fn witness_joins_with_one_command() {
     let site = Site::new();
-    let machines = [1, 2].map(|number| site.bare_machine(number, &[]));
+    let machines = [1, 2].map(|number| site.boot_with_services(number, &[]));
     let [Some(first), Some(witness)] = &machines else {
         return;
     };
@@ -356,9 +356,9 @@ fn witness_joins_with_one_command() {
         token.trim()
     );
     let joined = witness.run("sh", &["-c", &join]).expect_code(0);
-    joined.expect(&["lb2, a witness, of fleet shop", "hafleet node list"]);
+    joined.expect_output(&["lb2, a witness, of fleet shop", "hafleet node list"]);
     let nodes = first.hafleet(&["nodes"]).expect_code(0);
-    nodes.expect(&["live, witness"]);
+    nodes.expect_output(&["live, witness"]);
     let pgrep = witness.run("pgrep", &["-x", "haproxy"]);
     assert_eq!(pgrep.code, Some(1), "{}", pgrep.text);
 }

@@ -5,25 +5,25 @@
 
 use std::time::Duration;
 
-use hafleet_tests::existing::{Existing, Site, Way};
+use hafleet_tests::site::{SiteMachine, Site, Distribution};
 use hafleet_tests::wait_for;
 
-const PATIENCE: Duration = Duration::from_secs(30);
+const TIMEOUT: Duration = Duration::from_secs(30);
 const CONFIG: &str = "/etc/haproxy/haproxy.cfg";
 const GLOBAL: &str =
     "global\n\tlua-load /etc/haproxy/hello.lua\n\tuser haproxy\n\tgroup haproxy\n\n";
 const RULES: &str = "\tbind :80\n\terrorfile 503 /etc/haproxy/503.http\n\
     \thttp-request deny if { src -f /etc/haproxy/blocked.lst } or { src -f /etc/haproxy/secret.lst }\n\
     \thttp-request return status 200 content-type text/plain lf-string \"%[path,map(/etc/haproxy/who.map,nobody)] %[lua.hello]\" if { path_beg /who }\n";
-const HELLO: &str = "core.register_fetches(\"hello\", function(txn) return \"hello\" end)\n";
+const HELLO_LUA: &str = "core.register_fetches(\"hello\", function(txn) return \"hello\" end)\n";
 
-fn who(machine: &Existing) -> String {
+fn get_who(machine: &SiteMachine) -> String {
     machine.run("curl", &["-s", "localhost/who"]).text
 }
 
-fn wait_who(machine: &Existing, expected: &str) {
-    wait_for("/who returns the expected body", PATIENCE, || {
-        let body = who(machine);
+fn wait_for_who_response(machine: &SiteMachine, expected: &str) {
+    wait_for("/who returns the expected body", TIMEOUT, || {
+        let body = get_who(machine);
         match body == expected {
             true => Ok(()),
             false => Err(body),
@@ -35,19 +35,19 @@ fn wait_who(machine: &Existing, expected: &str) {
 #[ignore = "needs root"]
 fn referenced_files_are_adopted_with_the_config() {
     let site = Site::new();
-    let text = GLOBAL.to_owned() + &Site::serving().replace("\tbind :80\n", RULES);
+    let text = GLOBAL.to_owned() + &Site::haproxy_config().replace("\tbind :80\n", RULES);
     let page = "HTTP/1.0 503 Sorry\r\nContent-Length: 0\r\n\r\n";
     let mut machines = Vec::new();
     for (number, map) in [(1, "/who most\n"), (2, "/who most\n"), (3, "/who other\n")] {
         let files = [
             ("haproxy/haproxy.cfg", text.as_str()),
-            ("haproxy/hello.lua", HELLO),
+            ("haproxy/hello.lua", HELLO_LUA),
             ("haproxy/503.http", page),
             ("haproxy/blocked.lst", "192.0.2.66\n"),
             ("haproxy/secret.lst", "192.0.2.67\n"),
             ("haproxy/who.map", map),
         ];
-        let Some(machine) = site.packaged_machine(number, Way::Debian, &files) else {
+        let Some(machine) = site.boot_with_haproxy_and_agent_unit(number, Distribution::Debian, &files) else {
             return;
         };
         machine.run("chmod", &["600", "/etc/haproxy/secret.lst"]);
@@ -56,7 +56,7 @@ fn referenced_files_are_adopted_with_the_config() {
     let [lb1, lb2, lb3] = machines.as_slice() else {
         return;
     };
-    assert_eq!((&*who(lb1), &*who(lb3)), ("most hello", "other hello"));
+    assert_eq!((&*get_who(lb1), &*get_who(lb3)), ("most hello", "other hello"));
 
     lb1.hafleet(&["init", "--fleet", "shop"]).expect_code(0);
     lb1.hafleet(&["adopt", "--yes"]).expect_code(0);
@@ -70,9 +70,9 @@ fn referenced_files_are_adopted_with_the_config() {
         other.hafleet(&["adopt", "--yes"]).expect_code(0);
     }
 
-    let load = site.load(&[lb1, lb2, lb3], 200);
+    let load = site.start_load(&[lb1, lb2, lb3], 200);
     let merged = lb1.hafleet(&["adopt", "--merge", "--yes"]).expect_code(0);
-    merged.expect(&[
+    merged.expect_output(&[
         "503.http, blocked.lst, hello.lua, who-lb3.map and who.map come with the spec",
         "/etc/haproxy/who.map is not the same on all nodes, and each keeps what it has",
         "    - /who most\n    + /who other",
@@ -84,14 +84,14 @@ fn referenced_files_are_adopted_with_the_config() {
         (lb2, "most hello"),
         (lb3, "other hello"),
     ] {
-        wait_who(machine, expected);
+        wait_for_who_response(machine, expected);
         // HAProxy now reads the fleet's copy, so changing the original has no effect.
         machine
             .systemd
             .write("/etc/haproxy/who.map", "/who nobody\n");
     }
     let spec = lb1.hafleet(&["spec", "get"]).expect_code(0);
-    spec.expect(&[
+    spec.expect_output(&[
         "files:",
         "core.register_fetches",
         "-f /etc/haproxy/secret.lst",
@@ -103,21 +103,21 @@ fn referenced_files_are_adopted_with_the_config() {
     assert!(repeated.text.contains("more than once"), "{}", repeated.text);
     lb1.hafleet(&["adopt", "--settle", "1=lb3"]).expect_code(0);
     for machine in &machines {
-        wait_who(machine, "other hello");
+        wait_for_who_response(machine, "other hello");
     }
-    load.stop_whole();
+    load.stop_expecting_no_errors();
     let spec = lb1.hafleet(&["spec", "get"]).expect_code(0).text;
     assert!(!spec.contains("/who most"), "{spec}");
 
     lb3.hafleet(&["adopt", "--undo", "--yes"]).expect_code(0);
     assert_eq!(lb3.read(CONFIG), text);
-    wait_who(lb3, "nobody hello");
+    wait_for_who_response(lb3, "nobody hello");
 
     // `spec import` also includes the files when it converts a single configuration to a structured spec.
     let import =
         "cd /root && hafleet spec import /etc/haproxy/haproxy.cfg.before-hafleet > shop.yaml";
     lb1.run("sh", &["-c", import]).expect_code(0);
     let applied = lb1.hafleet(&["apply", "/root/shop.yaml", "--wait", "30s"]);
-    applied.expect_code(0).expect(&["runs on"]);
-    wait_who(lb2, "nobody hello");
+    applied.expect_code(0).expect_output(&["runs on"]);
+    wait_for_who_response(lb2, "nobody hello");
 }

@@ -4,15 +4,15 @@
 use std::time::{Duration, Instant};
 
 use hafleet_api::v1;
-use hafleet_tests::aws::{Cloud, Fault};
-use hafleet_tests::elastic::Elastic;
-use hafleet_tests::listed::spec_of;
-use hafleet_tests::published::{NAME, PATIENCE, ZONE};
-use hafleet_tests::{Fleet, wait_for, wait_until, while_it_lasts};
+use hafleet_tests::aws::{MockAws, AwsFault};
+use hafleet_tests::elastic_ip::ElasticIpFleet;
+use hafleet_tests::server_list::spec_with_source;
+use hafleet_tests::dns_fleet::{DNS_NAME, DNS_TIMEOUT, ZONE};
+use hafleet_tests::{Fleet, wait_for, wait_until, repeat_for};
 
 fn spec(role: &str, dns_name: &str) -> String {
     let source = format!("ec2: {{tags: {{role: {role}}}, port: 80}}");
-    spec_of(&source, &[]) + &format!("dns: {{records: [{{zone: {ZONE}, name: {dns_name}}}]}}\n")
+    spec_with_source(&source, &[]) + &format!("dns: {{records: [{{zone: {ZONE}, name: {dns_name}}}]}}\n")
 }
 
 fn has_error(message: &str) -> impl Fn(&v1::ListSourcesResponse) -> bool {
@@ -36,8 +36,8 @@ fn unfit_nodes(fleet: &Fleet) -> Vec<String> {
 fn rotated_credentials_file_is_read_without_a_restart() {
     let mut fleet = Fleet::builder().nodes(1).prepare();
     let outside = fleet.outside_address();
-    let cloud = fleet.outside().run(|| Cloud::start_at(outside.into()));
-    let dns = fleet.outside().run(|| cloud.dns());
+    let cloud = fleet.outside().run(|| MockAws::start_at(outside.into()));
+    let dns = fleet.outside().run(|| cloud.route53());
     let zone = fleet.outside().run(|| dns.add_zone(ZONE));
     let file = fleet.scratch().new_path("credentials");
     let environment = &mut fleet.node_mut(1).settings_mut().environment;
@@ -57,7 +57,7 @@ fn rotated_credentials_file_is_read_without_a_restart() {
                 .iter()
                 .any(|source| source.answered_at.is_some() && source.error.is_empty())
         });
-        wait_until("the name is published", PATIENCE, || {
+        wait_until("the name is published", DNS_TIMEOUT, || {
             !fleet
                 .outside()
                 .run(|| dns.addresses(&zone, name))
@@ -67,12 +67,12 @@ fn rotated_credentials_file_is_read_without_a_restart() {
     fleet.node(1).start_agent();
     fleet.wait_formed();
 
-    fleet.apply(1, &spec("web", NAME));
+    fleet.apply(1, &spec("web", DNS_NAME));
     fleet.wait_sources(1, "the file is missing", has_error("no credentials"));
     write_session("OLDSESSION");
-    wait_working(NAME);
+    wait_working(DNS_NAME);
 
-    cloud.gate().set(Fault::OldSessionExpired);
+    cloud.proxy().set_fault(AwsFault::OldSessionExpired);
     let new_name = format!("new.{ZONE}");
     fleet.apply(1, &spec("web", &new_name));
     fleet.wait_sources(
@@ -87,33 +87,33 @@ fn rotated_credentials_file_is_read_without_a_restart() {
 #[test]
 #[ignore = "needs root"]
 fn leader_hands_over_only_to_a_node_with_access() {
-    let elastic = Elastic::start(1);
+    let elastic = ElasticIpFleet::start(1);
     let fleet = &elastic.fleet;
     elastic.add_zone(ZONE);
     let term = || fleet.status_of(1).unwrap().leadership.unwrap().term;
     let (leader, first_term) = (fleet.leader(), term());
 
-    for node in fleet.numbers() {
-        elastic.set(node, Fault::Denied);
+    for node in fleet.node_numbers() {
+        elastic.set_fault(node, AwsFault::Denied);
     }
-    fleet.apply(1, &spec("web", NAME));
+    fleet.apply(1, &spec("web", DNS_NAME));
     fleet.wait_sources(
         1,
         "the source is denied",
         has_error("UnauthorizedOperation"),
     );
-    while_it_lasts(Instant::now(), Duration::from_secs(7), || {});
+    repeat_for(Instant::now(), Duration::from_secs(7), || {});
     assert_eq!((term(), unfit_nodes(fleet)), (first_term, Vec::new()));
 
-    for node in fleet.but(&[leader]) {
-        elastic.set(node, Fault::None);
+    for node in fleet.all_except(&[leader]) {
+        elastic.set_fault(node, AwsFault::None);
     }
-    fleet.apply(1, &spec_of("ec2: {tags: {role: api}, port: 80}", &[]));
-    wait_until("another node leads", PATIENCE, || fleet.leader() != leader);
+    fleet.apply(1, &spec_with_source("ec2: {tags: {role: api}, port: 80}", &[]));
+    wait_until("another node leads", DNS_TIMEOUT, || fleet.leader() != leader);
     assert_eq!(unfit_nodes(fleet), [fleet.node(leader).id()]);
 
     fleet.apply(1, &fleet.spec("static"));
-    wait_for("the old leader is eligible again", PATIENCE, || {
+    wait_for("the old leader is eligible again", DNS_TIMEOUT, || {
         let unfit = unfit_nodes(fleet);
         unfit.is_empty().then_some(()).ok_or(format!("{unfit:?}"))
     });
@@ -131,10 +131,10 @@ fn sdk_retry_settings_come_from_the_environment() {
             .environment
             .insert("AWS_MAX_ATTEMPTS".to_owned(), "1".to_owned());
     });
-    let (fleet, cloud) = builder.start_beside_ec2();
-    cloud.gate().set(Fault::Throttled);
-    let spec = spec_of("ec2: {tags: {role: web}, port: 80}", &[]);
+    let (fleet, cloud) = builder.start_with_ec2();
+    cloud.proxy().set_fault(AwsFault::Throttled);
+    let spec = spec_with_source("ec2: {tags: {role: web}, port: 80}", &[]);
     fleet.apply(1, &spec.replace("poll_interval: 1s", "poll_interval: 60s"));
     fleet.wait_sources(1, "the poll is throttled", has_error("is throttled"));
-    assert_eq!(cloud.gate().count("DescribeInstances"), 1);
+    assert_eq!(cloud.proxy().call_count("DescribeInstances"), 1);
 }

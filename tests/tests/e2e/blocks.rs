@@ -7,25 +7,25 @@ use std::process::Command;
 use std::time::Duration;
 
 use hafleet_api::v1;
-use hafleet_tests::fleet::PATIENCE;
-use hafleet_tests::machine::previous_hafleet;
+use hafleet_tests::fleet::FLEET_TIMEOUT;
+use hafleet_tests::host::previous_hafleet;
 use hafleet_tests::namespace::Namespace;
-use hafleet_tests::request::{Fault, ask_from};
-use hafleet_tests::{Client, Fleet, wait_for};
+use hafleet_tests::request::{RequestError, http_get_from};
+use hafleet_tests::{CliClient, Fleet, wait_for};
 
-/// The address of [`Fleet::bystander`] 1.
+/// The address of [`Fleet::add_external_host`] 1.
 const ATTACKER: &str = "10.77.0.201";
 
-fn asked(client: &Namespace, target: SocketAddr) -> Result<(), Fault> {
-    ask_from(client, target, Duration::from_secs(5)).map(drop)
+fn send_request(client: &Namespace, target: SocketAddr) -> Result<(), RequestError> {
+    http_get_from(client, target, Duration::from_secs(5)).map(drop)
 }
 
 /// Asserts that each of the nodes `numbers` responds to `client` with 403.
 #[track_caller]
-fn assert_refused(fleet: &Fleet, client: &Namespace, numbers: &[usize]) {
+fn assert_blocked(fleet: &Fleet, client: &Namespace, numbers: &[usize]) {
     for number in numbers {
-        let response = asked(client, fleet.node(*number).traffic());
-        assert_eq!(response, Err(Fault::Status(403)), "node {number}");
+        let response = send_request(client, fleet.node(*number).traffic_address());
+        assert_eq!(response, Err(RequestError::Status(403)), "node {number}");
     }
 }
 
@@ -33,14 +33,14 @@ fn assert_refused(fleet: &Fleet, client: &Namespace, numbers: &[usize]) {
 fn assert_served(fleet: &Fleet, client: &Namespace, numbers: &[usize]) {
     for number in numbers {
         assert_eq!(
-            asked(client, fleet.node(*number).traffic()),
+            send_request(client, fleet.node(*number).traffic_address()),
             Ok(()),
             "node {number}"
         );
     }
 }
 
-fn blocks(fleet: &Fleet) -> v1::ListBlocksResponse {
+fn list_blocks(fleet: &Fleet) -> v1::ListBlocksResponse {
     let list = fleet.client().run(&["blocks", "--output", "json"]);
     list.expect_code(0).json()
 }
@@ -48,10 +48,10 @@ fn blocks(fleet: &Fleet) -> v1::ListBlocksResponse {
 #[test]
 #[ignore = "needs root"]
 fn block_applies_to_all_nodes_and_prevents_lockout() {
-    let (fleet, _) = Fleet::serving();
-    let attacker = fleet.bystander(1);
+    let (fleet, _) = Fleet::start_serving();
+    let attacker = fleet.add_external_host(1);
     let stopped = fleet.follower();
-    let (all, running) = (fleet.numbers(), fleet.but(&[stopped]));
+    let (all, running) = (fleet.node_numbers(), fleet.all_except(&[stopped]));
     assert_served(&fleet, &attacker, &all);
     let before: Vec<_> = all
         .iter()
@@ -62,18 +62,18 @@ fn block_applies_to_all_nodes_and_prevents_lockout() {
         .client()
         .run(&["block", ATTACKER, "--for", "1h", "-m", "scans"]);
     let blocked = blocked.expect_code(0);
-    eprintln!("blocked after {:?}", blocked.took);
-    assert_refused(&fleet, &attacker, &running);
+    eprintln!("blocked after {:?}", blocked.elapsed);
+    assert_blocked(&fleet, &attacker, &running);
     let warning = format!("not on {}", fleet.node(stopped).id());
     assert!(blocked.stderr.contains(&warning), "{blocked}");
     fleet.assert_serves(running[0], "first");
 
-    fleet.restart(stopped);
-    wait_for("the restarted node blocks too", PATIENCE, || match asked(
+    fleet.restart_agent(stopped);
+    wait_for("the restarted node blocks too", FLEET_TIMEOUT, || match send_request(
         &attacker,
-        fleet.node(stopped).traffic(),
+        fleet.node(stopped).traffic_address(),
     ) {
-        Err(Fault::Status(403)) => Ok(()),
+        Err(RequestError::Status(403)) => Ok(()),
         other => Err(format!("{other:?}")),
     });
     let after: Vec<_> = all
@@ -82,10 +82,10 @@ fn block_applies_to_all_nodes_and_prevents_lockout() {
         .collect();
     assert_eq!(after, before, "HAProxy must not reload");
     fleet.wait_formed();
-    fleet.apply_everywhere(1, &fleet.spec("second"));
-    assert_refused(&fleet, &attacker, &all);
+    fleet.apply_and_wait(1, &fleet.spec("second"));
+    assert_blocked(&fleet, &attacker, &all);
 
-    let list = blocks(&fleet);
+    let list = list_blocks(&fleet);
     let entry = &list.networks[0];
     assert_eq!(entry.network, ATTACKER);
     assert!(entry.refused >= 5, "{list:#?}");
@@ -117,7 +117,7 @@ fn block_applies_to_all_nodes_and_prevents_lockout() {
         let rejected = fleet.client().run(&["block", network]).expect_code(3);
         assert!(rejected.stderr.contains(reason), "{rejected}");
     }
-    fleet.authority().person("vera", "viewer");
+    fleet.ca().issue_user("vera", "viewer");
     let vera = fleet.client_as("vera", &all);
     vera.run(&["block", ATTACKER]).expect_code(3);
     vera.run(&["blocks"]).expect_code(0);
@@ -129,8 +129,8 @@ fn block_applies_to_all_nodes_and_prevents_lockout() {
         .client()
         .run(&["block", ATTACKER, "--for", "2s"])
         .expect_code(0);
-    wait_for("the block expires", PATIENCE, || {
-        asked(&attacker, fleet.node(1).traffic()).map_err(|fault| fault.to_string())
+    wait_for("the block expires", FLEET_TIMEOUT, || {
+        send_request(&attacker, fleet.node(1).traffic_address()).map_err(|fault| fault.to_string())
     });
 }
 
@@ -138,11 +138,11 @@ fn block_applies_to_all_nodes_and_prevents_lockout() {
 #[ignore = "needs root"]
 fn broken_feed_keeps_the_previous_deny_list() {
     let fleet = Fleet::builder().nodes(1).start();
-    let attacker = fleet.bystander(1);
+    let attacker = fleet.add_external_host(1);
     let spec = fleet.spec("first");
     let deny_rule = "access: [{deny_file: feed.txt}]\n    default_backend:";
     let spec = spec.replacen("default_backend:", deny_rule, 1);
-    fleet.apply_everywhere(1, &format!("{spec}files: {{feed.txt: \"192.0.2.0\\n\"}}\n"));
+    fleet.apply_and_wait(1, &format!("{spec}files: {{feed.txt: \"192.0.2.0\\n\"}}\n"));
     assert_served(&fleet, &attacker, &[1]);
     let put = |content: &str, options: &[&str]| {
         let file = fleet.scratch().file("feed.txt", content);
@@ -153,22 +153,22 @@ fn broken_feed_keeps_the_previous_deny_list() {
     let feed = format!("; of today\nnowhere\n{ATTACKER} ; scans\n");
     let feed = feed + &networks(20).collect::<String>();
     let accepted = put(&feed, &["--wait", "30s"]).expect_code(0);
-    accepted.expect_complaint(&["line 2 is not an address"]);
-    assert_refused(&fleet, &attacker, &[1]);
+    accepted.expect_stderr(&["line 2 is not an address"]);
+    assert_blocked(&fleet, &attacker, &[1]);
 
     let is_reported = || {
         let status = fleet.client().run(&["status"]).expect_code(0).stdout;
         status.contains("stays as it was: feed.txt")
     };
-    put("<h1>Busy</h1>\n", &[]).expect_refusal(2, &["has no networks", "--allow-shorter"]);
-    put(&networks(10).collect::<String>(), &[]).expect_refusal(2, &["had 21"]);
-    assert_refused(&fleet, &attacker, &[1]);
-    wait_for("the problem is reported", PATIENCE, || {
+    put("<h1>Busy</h1>\n", &[]).expect_failure(2, &["has no networks", "--allow-shorter"]);
+    put(&networks(10).collect::<String>(), &[]).expect_failure(2, &["had 21"]);
+    assert_blocked(&fleet, &attacker, &[1]);
+    wait_for("the problem is reported", FLEET_TIMEOUT, || {
         is_reported().then_some(()).ok_or("")
     });
     put("192.0.2.1\n", &["--allow-shorter", "--wait", "30s"]).expect_code(0);
     assert_served(&fleet, &attacker, &[1]);
-    wait_for("the problem clears", PATIENCE, || {
+    wait_for("the problem clears", FLEET_TIMEOUT, || {
         (!is_reported()).then_some(()).ok_or("")
     });
 }
@@ -177,7 +177,7 @@ fn broken_feed_keeps_the_previous_deny_list() {
 #[ignore = "needs root"]
 fn published_lists_are_normalized_and_cause_no_lockout() {
     let fleet = Fleet::builder().nodes(1).start();
-    let (client, attacker, other_client) = (fleet.client(), fleet.bystander(1), fleet.bystander(2));
+    let (client, attacker, other_client) = (fleet.client(), fleet.add_external_host(1), fleet.add_external_host(2));
     let deny_rule = "access: [{deny_file: feed.txt}]\n    default_backend:";
     let spec = fleet.spec("first").replacen("default_backend:", deny_rule, 1);
     let apply = |entry: &str| {
@@ -187,7 +187,7 @@ fn published_lists_are_normalized_and_cause_no_lockout() {
             .file("feed.yaml", &spec)
             .display()
             .to_string();
-        let checked = Client {
+        let checked = CliClient {
             endpoints: Vec::new(),
             ..fleet.client()
         }
@@ -216,25 +216,25 @@ fn published_lists_are_normalized_and_cause_no_lockout() {
     std::fs::write(fleet.scratch().path().join("feed.txt"), published).unwrap();
     apply("{from: feed.txt}").expect_code(0);
     assert_eq!(stored(), "10.77.0.200/31\n");
-    assert_refused(&fleet, &attacker, &[1]);
+    assert_blocked(&fleet, &attacker, &[1]);
     apply(r#""192.0.2.0 255.255.255.0\n""#).expect_code(0);
     assert_eq!(stored(), "192.0.2.0/24\n");
-    apply(r#""192.0.2.1\n192.0.2.300\n""#).expect_refusal(2, &["files.feed.txt", "line 2"]);
+    apply(r#""192.0.2.1\n192.0.2.300\n""#).expect_failure(2, &["files.feed.txt", "line 2"]);
 
     let feed = format!("{{\"cidr\": \"::ffff:{ATTACKER}\"}}\n0.0.0.0/0\n10.77.0.0/16\n");
-    put(&feed, &[]).expect_complaint(&["line 2 (0.0.0.0/0) is skipped", "load balancer n1"]);
-    assert_refused(&fleet, &attacker, &[1]);
+    put(&feed, &[]).expect_stderr(&["line 2 (0.0.0.0/0) is skipped", "load balancer n1"]);
+    assert_blocked(&fleet, &attacker, &[1]);
     assert_served(&fleet, &other_client, &[1]);
     put(&feed, &["--force"]);
-    assert_refused(&fleet, &other_client, &[1]);
+    assert_blocked(&fleet, &other_client, &[1]);
     apply(r#""128.0.0.0/1\n""#)
         .expect_code(0)
-        .expect_complaint(&["128.0.0.0/1 is denied"]);
+        .expect_stderr(&["128.0.0.0/1 is denied"]);
 
     client
         .run(&["block", "10.77.0.200-10.77.0.201"])
         .expect_code(0);
-    assert_refused(&fleet, &attacker, &[1]);
+    assert_blocked(&fleet, &attacker, &[1]);
     assert_served(&fleet, &other_client, &[1]);
 }
 
@@ -257,11 +257,11 @@ fn blocks_survive_a_leader_of_the_previous_version() {
         .is_some_and(|program| !supports_blocks(program));
     let fleet = Fleet::builder().settings(move |settings| {
         if let Some(previous) = previous.as_ref().filter(|_| settings.id == "n1") {
-            settings.program.clone_from(previous);
+            settings.binary.clone_from(previous);
         }
     });
     let fleet = fleet.start();
-    let attacker = fleet.bystander(1);
+    let attacker = fleet.add_external_host(1);
     let enforcing_nodes: &[usize] = if lacks_blocks { &[2, 3] } else { &[1, 2, 3] };
     // An agent that has just restarted waits before it claims leadership, so another node takes over.
     let force_leader = |should_n1_lead: bool| {
@@ -269,42 +269,42 @@ fn blocks_survive_a_leader_of_the_previous_version() {
         while (fleet.leader() == 1) != should_n1_lead {
             let leader = fleet.leader();
             fleet.kill_agent(leader);
-            fleet.leader_among(&fleet.but(&[leader]));
-            fleet.restart(leader);
+            fleet.leader_among(&fleet.all_except(&[leader]));
+            fleet.restart_agent(leader);
             fleet.wait_formed();
             kills += 1;
             assert!(kills < 10, "node {} is still the leader", fleet.leader());
         }
     };
     force_leader(false);
-    fleet.apply_everywhere(2, &fleet.spec("first"));
-    let block = |network: &str| fleet.client_of(2).run(&["block", network]);
+    fleet.apply_and_wait(2, &fleet.spec("first"));
+    let block = |network: &str| fleet.client_for(2).run(&["block", network]);
     let blocked = block(ATTACKER).expect_code(i32::from(lacks_blocks));
     let warning = "not on n1: its agent is of an earlier version";
     assert_eq!(blocked.stderr.contains(warning), lacks_blocks, "{blocked}");
-    assert_refused(&fleet, &attacker, enforcing_nodes);
+    assert_blocked(&fleet, &attacker, enforcing_nodes);
 
     force_leader(true);
-    fleet.apply_everywhere(2, &fleet.spec("second"));
+    fleet.apply_and_wait(2, &fleet.spec("second"));
     for args in [["node", "drain", "n3"], ["node", "undrain", "n3"]] {
         fleet.client().run(&args).expect_code(0);
     }
-    assert_refused(&fleet, &attacker, enforcing_nodes);
+    assert_blocked(&fleet, &attacker, enforcing_nodes);
     let output = block("203.0.113.7");
     assert_eq!(output.code, Some(if lacks_blocks { 3 } else { 0 }), "{output}");
 
     force_leader(false);
-    let unblocked = fleet.client_of(2).run(&["unblock", ATTACKER]);
+    let unblocked = fleet.client_for(2).run(&["unblock", ATTACKER]);
     unblocked.expect_code(i32::from(lacks_blocks));
-    assert_served(&fleet, &attacker, &fleet.numbers());
-    fleet.apply_everywhere(2, &fleet.spec("third"));
+    assert_served(&fleet, &attacker, &fleet.node_numbers());
+    fleet.apply_and_wait(2, &fleet.spec("third"));
 }
 
 #[test]
 #[ignore = "needs root"]
 fn follower_relays_the_largest_block_request() {
-    let (fleet, _) = Fleet::serving();
-    let follower = fleet.client_of(fleet.follower());
+    let (fleet, _) = Fleet::start_serving();
+    let follower = fleet.client_for(fleet.follower());
     let networks: Vec<_> = (0..10_000)
         .map(|index| format!("100.64.{}.{}", index / 256, index % 256))
         .collect();
@@ -319,8 +319,8 @@ fn follower_relays_the_largest_block_request() {
         follower.run(&args)
     };
 
-    block(&["-m", &"x".repeat(5_000)]).expect_complaint(&["comment", "4096"]);
-    block(&["100.65.0.1"]).expect_complaint(&["10001", "deny_file"]);
+    block(&["-m", &"x".repeat(5_000)]).expect_stderr(&["comment", "4096"]);
+    block(&["100.65.0.1"]).expect_stderr(&["10001", "deny_file"]);
     block(&[]).expect_code(0);
-    assert_eq!(blocks(&fleet).networks.len(), 10_000);
+    assert_eq!(list_blocks(&fleet).networks.len(), 10_000);
 }

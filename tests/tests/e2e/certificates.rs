@@ -6,15 +6,15 @@ use std::os::unix::fs::PermissionsExt as _;
 use std::path::PathBuf;
 
 use hafleet_api::v1;
-use hafleet_tests::certificate::{Certificate, shown};
-use hafleet_tests::fleet::PATIENCE;
+use hafleet_tests::certificate::{TestCertificate, served_common_name};
+use hafleet_tests::fleet::FLEET_TIMEOUT;
 use hafleet_tests::terminal::Terminal;
 use hafleet_tests::{Fleet, wait_for};
 
 const TLS_PORT: u16 = 8443;
 
-fn make(fleet: &Fleet, directory: &str, name: &str, key_type: &str) -> Certificate {
-    Certificate::make(fleet.scratch().directory(directory), name, key_type)
+fn generate(fleet: &Fleet, directory: &str, name: &str, key_type: &str) -> TestCertificate {
+    TestCertificate::generate(fleet.scratch().directory(directory), name, key_type)
 }
 
 /// Returns a spec with an additional TLS bind that uses `certificates`.
@@ -25,20 +25,20 @@ fn spec(fleet: &Fleet, marker: &str, certificates: &str) -> String {
     fleet.spec(marker).replacen("    binds:\n", &bind, 1)
 }
 
-fn put(fleet: &Fleet, number: usize, files: &[String]) -> v1::WriteCertificateResponse {
+fn upload(fleet: &Fleet, number: usize, files: &[String]) -> v1::WriteCertificateResponse {
     let mut args = vec!["certificate", "put", "www.pem", "--output", "json"];
     args.extend(files.iter().map(String::as_str));
-    let output = fleet.client_of(number).run(&args).expect_code(0);
+    let output = fleet.client_for(number).run(&args).expect_code(0);
     let response: v1::WriteCertificateResponse = output.json();
     assert!(response.committed, "{output}");
     response
 }
 
-fn wait_shown(fleet: &Fleet, name: &str) {
-    for number in fleet.numbers() {
+fn wait_until_presented(fleet: &Fleet, name: &str) {
+    for number in fleet.node_numbers() {
         let address: SocketAddr = (fleet.node(number).address(), TLS_PORT).into();
-        wait_for("the node presents the certificate", PATIENCE, || {
-            let presented = shown(&fleet.client(), fleet.outside(), address);
+        wait_for("the node presents the certificate", FLEET_TIMEOUT, || {
+            let presented = served_common_name(&fleet.client(), fleet.outside(), address);
             if presented.as_deref() == Some(name) {
                 Ok(())
             } else {
@@ -50,12 +50,12 @@ fn wait_shown(fleet: &Fleet, name: &str) {
 
 fn list(fleet: &Fleet, number: usize) -> Vec<v1::CertificateInfo> {
     let args = ["certificate", "list", "--output", "json"];
-    let finished = fleet.client_of(number).run(&args).expect_code(0);
+    let finished = fleet.client_for(number).run(&args).expect_code(0);
     finished.json::<v1::ListCertificatesResponse>().certificates
 }
 
 /// Returns the path of `www.pem` on node `number`.
-fn file_on(fleet: &Fleet, number: usize) -> PathBuf {
+fn certificate_path(fleet: &Fleet, number: usize) -> PathBuf {
     let home = &fleet.node(number).settings().home;
     home.join("data/haproxy/certificates/www.pem")
 }
@@ -65,33 +65,33 @@ fn file_on(fleet: &Fleet, number: usize) -> PathBuf {
 fn certificate_is_rotated_on_every_node_without_a_reload() {
     let fleet = Fleet::builder().start();
     let follower = fleet.follower();
-    let first = make(&fleet, "one", "one.example.com", "ec:prime256v1");
-    let files = ["key.pem", "chain.pem", "cert.pem"].map(|name| first.file(name));
-    put(&fleet, follower, &files);
+    let first = generate(&fleet, "one", "one.example.com", "ec:prime256v1");
+    let files = ["key.pem", "chain.pem", "cert.pem"].map(|name| first.path(name));
+    upload(&fleet, follower, &files);
     // The certificate is usable immediately, even though it was uploaded to a follower and the leader validates the
     // spec.
-    fleet.apply_everywhere(follower, &spec(&fleet, "first", "www.pem"));
-    wait_shown(&fleet, "one.example.com");
+    fleet.apply_and_wait(follower, &spec(&fleet, "first", "www.pem"));
+    wait_until_presented(&fleet, "one.example.com");
     let before: Vec<_> = fleet
-        .numbers()
+        .node_numbers()
         .into_iter()
         .map(|number| fleet.node(number).haproxy())
         .collect();
 
-    let second = make(&fleet, "two", "two.example.com", "rsa:2048");
+    let second = generate(&fleet, "two", "two.example.com", "rsa:2048");
     let bundle = fleet.scratch().file("all.pem", &second.pem());
-    let client = fleet.client_of(follower);
+    let client = fleet.client_for(follower);
     let args = ["certificate", "put", "www.pem", &bundle.display().to_string()];
     let prompt = "www.pem is no more for one.example.com, and is used by web";
-    assert_eq!(Terminal::answered(&client, &args, prompt, "n\n"), Some(3));
+    assert_eq!(Terminal::run_with_confirmation(&client, &args, prompt, "n\n"), Some(3));
     let args = ["certificate", "remove", "www.pem", "--force"];
     let prompt = "www.pem and its key are deleted for good, and used by web";
-    assert_eq!(Terminal::answered(&client, &args, prompt, "n\n"), Some(3));
-    let written = put(&fleet, follower, &[bundle.display().to_string()]);
-    wait_shown(&fleet, "two.example.com");
-    for (number, process) in fleet.numbers().into_iter().zip(&before) {
+    assert_eq!(Terminal::run_with_confirmation(&client, &args, prompt, "n\n"), Some(3));
+    let written = upload(&fleet, follower, &[bundle.display().to_string()]);
+    wait_until_presented(&fleet, "two.example.com");
+    for (number, process) in fleet.node_numbers().into_iter().zip(&before) {
         assert_eq!(fleet.node(number).haproxy(), *process, "HAProxy must not reload");
-        let file = file_on(&fleet, number);
+        let file = certificate_path(&fleet, number);
         let on_disk = fs::read_to_string(&file).unwrap();
         assert_eq!(
             on_disk,
@@ -101,18 +101,18 @@ fn certificate_is_rotated_on_every_node_without_a_reload() {
         let mode = fs::metadata(&file).unwrap().permissions().mode();
         assert_eq!(mode & 0o777, 0o600);
     }
-    let again = put(&fleet, follower, &[bundle.display().to_string()]);
+    let again = upload(&fleet, follower, &[bundle.display().to_string()]);
     assert!(again.unchanged && again.revision == written.revision);
 
     // A restarted agent installs the certificate that it missed, without reloading HAProxy.
     fleet.kill_agent(follower);
-    fs::remove_file(file_on(&fleet, follower)).unwrap();
-    let third = make(&fleet, "three", "three.example.com", "ec:prime256v1");
-    let files = ["cert.pem", "key.pem", "chain.pem"].map(|name| third.file(name));
-    put(&fleet, fleet.leader(), &files);
+    fs::remove_file(certificate_path(&fleet, follower)).unwrap();
+    let third = generate(&fleet, "three", "three.example.com", "ec:prime256v1");
+    let files = ["cert.pem", "key.pem", "chain.pem"].map(|name| third.path(name));
+    upload(&fleet, fleet.leader(), &files);
     fleet.node(follower).start_agent();
-    wait_shown(&fleet, "three.example.com");
-    for (number, process) in fleet.numbers().into_iter().zip(&before) {
+    wait_until_presented(&fleet, "three.example.com");
+    for (number, process) in fleet.node_numbers().into_iter().zip(&before) {
         assert_eq!(fleet.node(number).haproxy(), *process, "HAProxy must not reload");
     }
     let listed = list(&fleet, follower);
@@ -123,20 +123,20 @@ fn certificate_is_rotated_on_every_node_without_a_reload() {
 #[ignore = "needs root"]
 fn concurrent_uploads_are_all_stored() {
     let fleet = &Fleet::builder().start();
-    let certificate = make(fleet, "one", "one.example.com", "ec:prime256v1");
-    let files = ["cert.pem", "chain.pem", "key.pem"].map(|name| certificate.file(name));
+    let certificate = generate(fleet, "one", "one.example.com", "ec:prime256v1");
+    let files = ["cert.pem", "chain.pem", "key.pem"].map(|name| certificate.path(name));
     let put = &|number: usize| {
         let name = format!("www{number}.pem");
         let [cert, chain, key] = files.each_ref().map(String::as_str);
         let args = ["certificate", "put", &name, cert, chain, key];
-        fleet.client_of(1 + number % 3).run(&args).expect_code(0);
+        fleet.client_for(1 + number % 3).run(&args).expect_code(0);
     };
     std::thread::scope(|scope| {
         for number in 0..12 {
             scope.spawn(move || put(number));
         }
     });
-    wait_for("all nodes hold all certificates", PATIENCE, || {
+    wait_for("all nodes hold all certificates", FLEET_TIMEOUT, || {
         let counts = [1, 2, 3].map(|number| list(fleet, number).len());
         (counts == [12, 12, 12])
             .then_some(())
@@ -148,34 +148,34 @@ fn concurrent_uploads_are_all_stored() {
 #[ignore = "needs root"]
 fn local_certificate_files_keep_working() {
     let fleet = Fleet::builder().start();
-    let local = make(&fleet, "own", "file.example.com", "ec:prime256v1");
-    for number in fleet.numbers() {
+    let local = generate(&fleet, "own", "file.example.com", "ec:prime256v1");
+    for number in fleet.node_numbers() {
         let home = &fleet.node(number).settings().home;
         fs::write(home.join("certificates/www.pem"), local.pem()).unwrap();
     }
-    fleet.apply_everywhere(1, &spec(&fleet, "first", "www.pem"));
-    wait_shown(&fleet, "file.example.com");
+    fleet.apply_and_wait(1, &spec(&fleet, "first", "www.pem"));
+    wait_until_presented(&fleet, "file.example.com");
 
     // An uploaded certificate takes precedence over the local file until it is removed.
-    let uploaded = make(&fleet, "one", "one.example.com", "ec:prime256v1");
-    let files = ["cert.pem", "chain.pem", "key.pem"].map(|name| uploaded.file(name));
-    put(&fleet, 2, &files);
-    wait_shown(&fleet, "one.example.com");
+    let uploaded = generate(&fleet, "one", "one.example.com", "ec:prime256v1");
+    let files = ["cert.pem", "chain.pem", "key.pem"].map(|name| uploaded.path(name));
+    upload(&fleet, 2, &files);
+    wait_until_presented(&fleet, "one.example.com");
     let client = fleet.client();
     let rejected = client.run(&["certificate", "remove", "www.pem"]);
-    rejected.expect_refusal(3, &["web", "--force"]);
+    rejected.expect_failure(3, &["web", "--force"]);
     let removed = client.run(&["certificate", "remove", "www.pem", "--force"]);
     removed.expect_code(0);
-    wait_shown(&fleet, "file.example.com");
-    for number in fleet.numbers() {
-        wait_for("the certificate file is deleted", PATIENCE, || {
-            let file = file_on(&fleet, number);
+    wait_until_presented(&fleet, "file.example.com");
+    for number in fleet.node_numbers() {
+        wait_for("the certificate file is deleted", FLEET_TIMEOUT, || {
+            let file = certificate_path(&fleet, number);
             (!file.exists()).then_some(()).ok_or("the file still exists")
         });
     }
     assert!(list(&fleet, 1).is_empty());
     let unknown = client.run(&["certificate", "remove", "www.pem"]);
-    unknown.expect_refusal(1, &["no certificate www.pem"]);
+    unknown.expect_failure(1, &["no certificate www.pem"]);
 }
 
 #[test]
@@ -183,37 +183,37 @@ fn local_certificate_files_keep_working() {
 fn invalid_uploads_are_rejected_and_keys_are_never_printed() {
     let fleet = Fleet::builder().nodes(1).start();
     let client = fleet.client();
-    let certificate = make(&fleet, "one", "one.example.com", "ec:prime256v1");
-    let other = make(&fleet, "other", "other.example.com", "rsa:2048");
+    let certificate = generate(&fleet, "one", "one.example.com", "ec:prime256v1");
+    let other = generate(&fleet, "other", "other.example.com", "rsa:2048");
     let (cert, chain, key) = (
-        certificate.file("cert.pem"),
-        certificate.file("chain.pem"),
-        certificate.file("key.pem"),
+        certificate.path("cert.pem"),
+        certificate.path("chain.pem"),
+        certificate.path("key.pem"),
     );
     let run = |files: &[&str]| client.run(&[&["certificate", "put", "www.pem"], files].concat());
-    let mismatch = run(&[&cert, &other.file("key.pem")]);
-    mismatch.expect_refusal(2, &["belongs to none", "CN=one.example.com"]);
-    let wrong_chain = run(&[&cert, &key, &other.file("chain.pem")]);
-    wrong_chain.expect_refusal(2, &["not of the certificate's chain"]);
+    let mismatch = run(&[&cert, &other.path("key.pem")]);
+    mismatch.expect_failure(2, &["belongs to none", "CN=one.example.com"]);
+    let wrong_chain = run(&[&cert, &key, &other.path("chain.pem")]);
+    wrong_chain.expect_failure(2, &["not of the certificate's chain"]);
     let missing = run(&[&cert, &chain]);
-    missing.expect_refusal(2, &["no private key"]);
+    missing.expect_failure(2, &["no private key"]);
     let invalid_name = client.run(&["certificate", "put", "a/b", &cert, &key]);
-    invalid_name.expect_refusal(2, &["not a name of a certificate"]);
-    let expired = certificate.expired();
+    invalid_name.expect_failure(2, &["not a name of a certificate"]);
+    let expired = certificate.issue_expired();
     let expired_upload = run(&[&expired, &chain, &key]).expect_code(2);
-    expired_upload.expect_complaint(&["expired at", "--allow-expired"]);
+    expired_upload.expect_stderr(&["expired at", "--allow-expired"]);
     assert!(list(&fleet, 1).is_empty());
     let expired_upload = run(&[&expired, &chain, &key, "--allow-expired"]);
     expired_upload.expect_code(0);
 
-    fleet.authority().person("eve", "viewer");
+    fleet.ca().issue_user("eve", "viewer");
     let viewer = fleet.client_as("eve", &[1]);
     let denied = viewer.run(&["certificate", "put", "www.pem", &cert, &key]);
-    denied.expect_refusal(3, &["eve", "admin"]);
+    denied.expect_failure(3, &["eve", "admin"]);
 
     let unchained = run(&[&cert, &key]).expect_code(0);
-    unchained.expect_complaint(&["warning", "no chain"]);
-    put(&fleet, 1, &[chain, cert, key.clone()]);
+    unchained.expect_stderr(&["warning", "no chain"]);
+    upload(&fleet, 1, &[chain, cert, key.clone()]);
     let outputs = [
         viewer.run(&["certificate", "show", "www.pem"]),
         viewer.run(&["certificate", "show", "www.pem", "--output", "json"]),

@@ -2,12 +2,12 @@
 
 use std::fs;
 
-use hafleet_tests::client::{Client, Finished};
-use hafleet_tests::scratch::Scratch;
+use hafleet_tests::client::{CliClient, CommandOutput};
+use hafleet_tests::scratch::ScratchDir;
 use hafleet_tests::spec;
 
-fn here(scratch: &Scratch) -> Client<'_> {
-    Client {
+fn local_client(scratch: &ScratchDir) -> CliClient<'_> {
+    CliClient {
         namespace: None,
         endpoints: Vec::new(),
         identity: None,
@@ -15,11 +15,11 @@ fn here(scratch: &Scratch) -> Client<'_> {
     }
 }
 
-fn run(arguments: &[&str]) -> Finished {
-    here(&Scratch::new()).run(arguments)
+fn run(arguments: &[&str]) -> CommandOutput {
+    local_client(&ScratchDir::new()).run(arguments)
 }
 
-fn path_of(scratch: &Scratch, suffix: &str, text: &str) -> String {
+fn write_file(scratch: &ScratchDir, suffix: &str, text: &str) -> String {
     scratch.file(suffix, text).display().to_string()
 }
 
@@ -71,9 +71,9 @@ fn completions_and_man_pages_are_generated() {
     }
     let manual = run(&["man"]).expect_code(0);
     assert!(manual.stdout.contains(".TH hafleet 1"), "{manual}");
-    let scratch = Scratch::new();
+    let scratch = ScratchDir::new();
     let pages = scratch.directory("pages");
-    here(&scratch)
+    local_client(&scratch)
         .run(&["man", "--dir", &pages.display().to_string()])
         .expect_code(0);
     assert!(pages.join("hafleet.1").is_file() && pages.join("hafleet-apply.1").is_file());
@@ -82,11 +82,11 @@ fn completions_and_man_pages_are_generated() {
 #[test]
 fn usage_errors_exit_with_2_and_give_a_hint() {
     run(&[]).expect_code(2);
-    run(&["aply", "x"]).expect_refusal(2, &["apply"]);
-    run(&["status", "--outputt", "json"]).expect_refusal(2, &["--output"]);
-    run(&["status", "--output", "xml"]).expect_refusal(2, &["table", "json", "yaml"]);
-    run(&["status"]).expect_refusal(2, &["--endpoint", "HAFLEET_ENDPOINT"]);
-    run(&["status", "--endpoint", "127.0.0.1:1"]).expect_refusal(2, &["--identity"]);
+    run(&["aply", "x"]).expect_failure(2, &["apply"]);
+    run(&["status", "--outputt", "json"]).expect_failure(2, &["--output"]);
+    run(&["status", "--output", "xml"]).expect_failure(2, &["table", "json", "yaml"]);
+    run(&["status"]).expect_failure(2, &["--endpoint", "HAFLEET_ENDPOINT"]);
+    run(&["status", "--endpoint", "127.0.0.1:1"]).expect_failure(2, &["--identity"]);
     let missing_identity = [
         "status",
         "--endpoint",
@@ -94,17 +94,17 @@ fn usage_errors_exit_with_2_and_give_a_hint() {
         "--identity",
         "/nowhere/me",
     ];
-    run(&missing_identity).expect_refusal(2, &["/nowhere/me", "pki issue"]);
-    run(&["apply", "/nowhere/spec.yaml"]).expect_refusal(2, &["/nowhere/spec.yaml"]);
-    run(&["apply", "x", "--wait", "30sec"]).expect_refusal(2, &["30sec"]);
-    run(&["apply", "x", "--expect", "seven"]).expect_refusal(2, &["seven", "TERM.SEQUENCE"]);
-    run(&["agent", "--config", "/nowhere/agent.toml"]).expect_refusal(2, &["/nowhere/agent.toml"]);
+    run(&missing_identity).expect_failure(2, &["/nowhere/me", "pki issue"]);
+    run(&["apply", "/nowhere/spec.yaml"]).expect_failure(2, &["/nowhere/spec.yaml"]);
+    run(&["apply", "x", "--wait", "30sec"]).expect_failure(2, &["30sec"]);
+    run(&["apply", "x", "--expect", "seven"]).expect_failure(2, &["seven", "TERM.SEQUENCE"]);
+    run(&["agent", "--config", "/nowhere/agent.toml"]).expect_failure(2, &["/nowhere/agent.toml"]);
 }
 
 #[test]
 fn unreachable_endpoint_exits_with_4() {
-    let scratch = Scratch::new();
-    let client = here(&scratch);
+    let scratch = ScratchDir::new();
+    let client = local_client(&scratch);
     let authority = scratch.directory("pki").display().to_string();
     let identity = scratch.path().join("ada").display().to_string();
     client
@@ -118,13 +118,13 @@ fn unreachable_endpoint_exits_with_4() {
     // Port 1 is tcpmux (RFC 1078), which has been obsolete for decades.
     let endpoint = "127.0.0.1:1";
     let arguments = ["status", "--endpoint", endpoint, "--identity", &identity];
-    client.run(&arguments).expect_refusal(4, &[endpoint]);
+    client.run(&arguments).expect_failure(4, &[endpoint]);
 }
 
 #[test]
 fn pki_commands_issue_and_show_certificates() {
-    let scratch = Scratch::new();
-    let client = here(&scratch);
+    let scratch = ScratchDir::new();
+    let client = local_client(&scratch);
     let path = |name: &str| scratch.path().join(name).display().to_string();
     client
         .run(&["pki", "init", "--fleet", "shop", "--dir", &path("pki")])
@@ -166,7 +166,7 @@ fn pki_commands_issue_and_show_certificates() {
             ]
             .concat(),
         )
-        .expect_refusal(2, &["king"]);
+        .expect_failure(2, &["king"]);
     use std::os::unix::fs::PermissionsExt as _;
     for key in ["pki/ca-key.pem", "lb1/key.pem"] {
         let mode = fs::metadata(scratch.path().join(key))
@@ -179,10 +179,10 @@ fn pki_commands_issue_and_show_certificates() {
 
 #[test]
 fn specs_are_checked_and_rendered_without_a_fleet() {
-    let scratch = Scratch::new();
-    let client = here(&scratch);
-    let good = spec::marked("seven", &[([192, 0, 2, 7], 80).into()]);
-    let file = path_of(&scratch, "good.yaml", &good);
+    let scratch = ScratchDir::new();
+    let client = local_client(&scratch);
+    let good = spec::marked_spec("seven", &[([192, 0, 2, 7], 80).into()]);
+    let file = write_file(&scratch, "good.yaml", &good);
     client.run(&["spec", "check", &file]).expect_code(0);
     let rendered = client
         .run(&["render", &file, "--address", "192.0.2.1"])
@@ -206,7 +206,7 @@ fn specs_are_checked_and_rendered_without_a_fleet() {
     let examples = client.run(&["spec", "examples"]).expect_code(0);
     assert_eq!(examples.stdout.matches("\nversion: 1\n").count(), 12);
     let example = client.run(&["spec", "examples", "shop"]).expect_code(0);
-    let file = path_of(&scratch, "shop.yaml", &example.stdout);
+    let file = write_file(&scratch, "shop.yaml", &example.stdout);
     client.run(&["render", &file]).expect_code(0);
     client.run(&["spec", "examples", "shops"]).expect_code(2);
 
@@ -235,16 +235,16 @@ fn specs_are_checked_and_rendered_without_a_fleet() {
         (String::new(), &["bad.yaml:"]),
     ];
     for (text, expected) in invalid_specs {
-        let file = path_of(&scratch, "bad.yaml", &text);
+        let file = write_file(&scratch, "bad.yaml", &text);
         client
             .run(&["spec", "check", &file])
-            .expect_refusal(2, expected);
+            .expect_failure(2, expected);
     }
 }
 
 #[test]
 fn import_accepts_utf16_and_crlf() {
-    let scratch = Scratch::new();
+    let scratch = ScratchDir::new();
     let dir = scratch.directory("conf");
     let first = "defaults\r\n  mode http\r\n  timeout client 5s\r\n  timeout connect 5s\r\n  timeout server 5s\r\n";
     let units = first.encode_utf16().flat_map(u16::to_le_bytes);
@@ -257,11 +257,11 @@ fn import_accepts_utf16_and_crlf() {
     fs::write(dir.join("20.cfg"), second).unwrap();
     let path = dir.display().to_string();
 
-    let client = here(&scratch);
+    let client = local_client(&scratch);
     let imported = client
         .run(&["spec", "import", &path])
-        .expect_refusal(0, &["20.cfg:6: listen stats: kept as raw text, because"]);
-    let file = path_of(&scratch, ".yaml", &imported.stdout);
+        .expect_failure(0, &["20.cfg:6: listen stats: kept as raw text, because"]);
+    let file = write_file(&scratch, ".yaml", &imported.stdout);
     client.run(&["spec", "check", &file]).expect_code(0);
     let json = client
         .run(&["spec", "import", &path, "-o", "json"])
@@ -270,12 +270,12 @@ fn import_accepts_utf16_and_crlf() {
     assert_eq!(spec["backends"][0]["servers"][0]["address"], "192.0.2.1");
     client
         .run(&["spec", "import", &file])
-        .expect_refusal(2, &["is a spec already"]);
+        .expect_failure(2, &["is a spec already"]);
 }
 
 #[test]
 fn import_includes_referenced_files() {
-    let scratch = Scratch::new();
+    let scratch = ScratchDir::new();
     let dir = scratch.directory("conf");
     fs::create_dir(dir.join("lists")).unwrap();
     let large_map: String = (0..200).map(|number| format!("/{number} app\n")).collect();
@@ -295,7 +295,7 @@ fn import_includes_referenced_files() {
     fs::write(dir.join("haproxy.cfg"), text).unwrap();
     let path = dir.join("haproxy.cfg").display().to_string();
 
-    let client = here(&scratch);
+    let client = local_client(&scratch);
     let import = |extra_args: &[&str]| {
         let args = [&["spec", "import", &path, "-o", "json"][..], extra_args].concat();
         let imported = client.run(&args).expect_code(0);
@@ -303,7 +303,7 @@ fn import_includes_referenced_files() {
         (spec, imported)
     };
     let (spec, imported) = import(&[]);
-    imported.expect_complaint(&[
+    imported.expect_stderr(&[
         "haproxy.cfg:2: gone.lua stays a file of each node: it is not there",
         "haproxy.cfg:3: lists stays a file of each node: it is a directory",
         "haproxy.cfg:6: frontend web: `bind :443` stays a line: /etc/ssl/shop.pem is not in",
@@ -328,17 +328,17 @@ fn import_includes_referenced_files() {
 
 #[test]
 fn no_colour_in_pipes_or_with_no_color() {
-    let scratch = Scratch::new();
-    let file = path_of(&scratch, "bad.yaml", "version: 9\n");
-    let client = here(&scratch);
+    let scratch = ScratchDir::new();
+    let file = write_file(&scratch, "bad.yaml", "version: 9\n");
+    let client = local_client(&scratch);
     let on_terminal = |environment: &str| {
         let command = format!(
             "env {environment} {} spec check {file}",
-            hafleet_tests::machine::hafleet().display()
+            hafleet_tests::host::hafleet_binary().display()
         );
         let mut script = std::process::Command::new("script");
         script.args(["-qec", &command, "/dev/null"]);
-        client.finish(script)
+        client.run_command(script)
     };
     assert!(
         !on_terminal("NO_COLOR=1").stdout.contains("\x1b[3"),
@@ -351,18 +351,18 @@ fn no_colour_in_pipes_or_with_no_color() {
 
 #[test]
 fn agent_check_validates_the_config_without_starting() {
-    let scratch = Scratch::new();
-    let client = here(&scratch);
+    let scratch = ScratchDir::new();
+    let client = local_client(&scratch);
     let check = |text: &str| {
-        let file = path_of(&scratch, "agent.toml", text);
+        let file = write_file(&scratch, "agent.toml", text);
         client.run(&["agent", "--check", "--config", &file])
     };
     check("fleet = \"shop\"\naddress = \"127.0.0.1\"\nsead = []\n")
-        .expect_refusal(2, &["agent.toml", "sead", "did you mean `seeds`"]);
+        .expect_failure(2, &["agent.toml", "sead", "did you mean `seeds`"]);
     check("fleet = \"shop\"\naddress = \"127.0.0.1\"\n[haproxy]\nhandover = \"magic\"\n")
-        .expect_refusal(2, &["handover", "magic", "pass-fds"]);
-    check("fleet = \"shop\"\n").expect_refusal(2, &["address"]);
-    let file = path_of(
+        .expect_failure(2, &["handover", "magic", "pass-fds"]);
+    check("fleet = \"shop\"\n").expect_failure(2, &["address"]);
+    let file = write_file(
         &scratch,
         "agent.toml",
         "fleet = \"shop\"\naddress = \"127.0.0.1\"\n",
@@ -371,5 +371,5 @@ fn agent_check_validates_the_config_without_starting() {
         .run_with(&["agent", "--check", "--config", &file], |command| {
             command.env("HAFLEET_AGENT_PORT", "many");
         })
-        .expect_refusal(2, &["port", "many"]);
+        .expect_failure(2, &["port", "many"]);
 }

@@ -4,8 +4,8 @@ use std::path::Path;
 use std::process::Command;
 use std::thread;
 
-use hafleet_tests::fleet::PATIENCE;
-use hafleet_tests::machine::{hafleet, python, repository};
+use hafleet_tests::fleet::FLEET_TIMEOUT;
+use hafleet_tests::host::{hafleet_binary, python, repository_root};
 use hafleet_tests::{Fleet, wait_until};
 
 #[test]
@@ -21,8 +21,8 @@ fn user_can_search_drain_edit_and_roll_back() {
          - name: app\n    {check}\n    servers:\n      - {{name: good, address: {server}, port: 8101}}\n      - {{name: broken, address: {server}, port: 8102}}\n  \
          - name: other\n    raw: [http-request return status 200 hdr x-from other]\n"
     );
-    fleet.apply_everywhere(1, &spec);
-    drive(&fleet, &python, "manage");
+    fleet.apply_and_wait(1, &spec);
+    run_browser_test(&fleet, &python, "manage");
 }
 
 #[test]
@@ -30,23 +30,23 @@ fn user_can_search_drain_edit_and_roll_back() {
 fn login_requires_the_link_and_viewers_have_no_buttons() {
     let Some(python) = python() else { return };
     let fleet = Fleet::builder().nodes(1).start();
-    fleet.apply_everywhere(1, &fleet.spec("first"));
-    drive(&fleet, &python, "admit");
+    fleet.apply_and_wait(1, &fleet.spec("first"));
+    run_browser_test(&fleet, &python, "admit");
 }
 
 /// Runs `scenario` from `test_dashboard.py` against `hafleet dashboard`.
-fn drive(fleet: &Fleet, python: &Path, scenario: &str) {
+fn run_browser_test(fleet: &Fleet, python: &Path, scenario: &str) {
     let mut command = Command::new(python);
     command
         .arg("-B")
-        .arg(repository().join("tests/python/test_dashboard.py"))
+        .arg(repository_root().join("tests/python/test_dashboard.py"))
         .arg(scenario)
-        .env("HAFLEET", hafleet())
+        .env("HAFLEET", hafleet_binary())
         .env("HAFLEET_ENDPOINT", fleet.node(1).endpoint())
-        .env("ADMIN", fleet.authority().person("boss", "admin"))
-        .env("VIEWER", fleet.authority().person("vic", "viewer"))
-        .env("TRAFFIC", format!("http://{}/", fleet.node(1).traffic()));
-    fleet.client().finish(command).expect_code(0);
+        .env("ADMIN", fleet.ca().issue_user("boss", "admin"))
+        .env("VIEWER", fleet.ca().issue_user("vic", "viewer"))
+        .env("TRAFFIC", format!("http://{}/", fleet.node(1).traffic_address()));
+    fleet.client().run_command(command).expect_code(0);
 }
 
 #[test]
@@ -56,14 +56,14 @@ fn agent_dashboard_survives_leader_failure() {
     let fleet = Fleet::builder();
     let fleet = fleet.settings(|settings| {
         let listen = format!("{}:7443", settings.address);
-        settings.parts.push(format!(
+        settings.extra_sections.push(format!(
             "[http]\nlisten = \"{listen}\"\ntls = true\ndashboard = true\n"
         ));
     });
     let fleet = fleet.start();
     let _server = fleet.start_servers([8101]);
     let server = fleet.outside_address();
-    fleet.apply_everywhere(
+    fleet.apply_and_wait(
         1,
         &format!("version: 1\nbackends:\n  - name: app\n    servers: [{{name: good, address: {server}, port: 8101}}]\n"),
     );
@@ -75,7 +75,7 @@ fn agent_dashboard_survives_leader_failure() {
         curl.args(["-s", "-k"]).args(args).arg(&url);
         fleet.outside().output(&mut curl)
     };
-    let vic = fleet.authority().person("vic", "viewer");
+    let vic = fleet.ca().issue_user("vic", "viewer");
     let file = |name: &str| vic.join(name).display().to_string();
     let page = fetch(&["--cert", &file("cert.pem"), "--key", &file("key.pem")]);
     assert!(
@@ -87,21 +87,21 @@ fn agent_dashboard_survives_leader_failure() {
     let mut command = Command::new(python);
     command
         .arg("-B")
-        .arg(repository().join("tests/python/test_dashboard.py"))
+        .arg(repository_root().join("tests/python/test_dashboard.py"))
         .arg("team")
-        .env("HAFLEET", hafleet())
+        .env("HAFLEET", hafleet_binary())
         .env("HAFLEET_ENDPOINT", fleet.node(follower).endpoint())
         .env(
             "HAFLEET_IDENTITY",
-            fleet.authority().person("otto", "operator"),
+            fleet.ca().issue_user("otto", "operator"),
         )
-        .env("ADMIN", fleet.authority().person("boss", "admin"))
-        .env("AUTHORITY", fleet.authority().directory())
+        .env("ADMIN", fleet.ca().issue_user("boss", "admin"))
+        .env("AUTHORITY", fleet.ca().directory())
         .env("LEADER", format!("n{leader}"))
         .env("WATCHING", &ready_marker);
     thread::scope(|scope| {
-        let browser = scope.spawn(|| fleet.client().finish(command));
-        wait_until("the browser has opened the dashboard", 2 * PATIENCE, || {
+        let browser = scope.spawn(|| fleet.client().run_command(command));
+        wait_until("the browser has opened the dashboard", 2 * FLEET_TIMEOUT, || {
             ready_marker.exists() || browser.is_finished()
         });
         fleet.kill_agent(leader);

@@ -7,27 +7,27 @@ use std::os::unix::fs::PermissionsExt as _;
 use std::time::{Duration, Instant};
 
 use hafleet_api::v1;
-use hafleet_tests::agent::Settings;
-use hafleet_tests::fleet::{PATIENCE, written};
-use hafleet_tests::load::{Load, Plan};
-use hafleet_tests::machine::other_haproxy;
-use hafleet_tests::request::Kept;
-use hafleet_tests::spec::MARKER;
-use hafleet_tests::{Client, Fleet, wait_for, wait_until};
+use hafleet_tests::agent::AgentSettings;
+use hafleet_tests::fleet::{FLEET_TIMEOUT, committed_revision};
+use hafleet_tests::load::{Load, LoadPlan};
+use hafleet_tests::host::other_haproxy;
+use hafleet_tests::request::KeepAliveConnection;
+use hafleet_tests::spec::MARKER_HEADER;
+use hafleet_tests::{CliClient, Fleet, wait_for, wait_until};
 use rustix::process::Signal;
 
-fn load(fleet: &Fleet, rate: u32) -> Load {
+fn start_load(fleet: &Fleet, rate: u32) -> Load {
     let targets = fleet
-        .numbers()
+        .node_numbers()
         .into_iter()
-        .map(|number| fleet.node(number).traffic())
+        .map(|number| fleet.node(number).traffic_address())
         .collect();
-    Load::start(fleet.outside(), Plan { targets, rate })
+    Load::start(fleet.outside(), LoadPlan { targets, rate })
 }
 
 /// Waits until node `number` reports its HAProxy as up, and returns that status.
-fn reported(fleet: &Fleet, number: usize) -> v1::HaproxyStatus {
-    wait_for("the node reports HAProxy as up", PATIENCE, || {
+fn haproxy_status(fleet: &Fleet, number: usize) -> v1::HaproxyStatus {
+    wait_for("the node reports HAProxy as up", FLEET_TIMEOUT, || {
         let status = fleet.status_of(number)?;
         let node_status = status
             .nodes
@@ -46,60 +46,60 @@ fn reported(fleet: &Fleet, number: usize) -> v1::HaproxyStatus {
 #[test]
 #[ignore = "needs root"]
 fn haproxy_outlives_its_agent_and_is_adopted() {
-    let (fleet, _) = Fleet::serving();
+    let (fleet, _) = Fleet::start_serving();
     let process = fleet.node(2).haproxy();
-    let load = load(&fleet, 150);
-    let mut connection = Kept::open(fleet.outside(), fleet.node(2).traffic()).expect("a connection");
-    connection.ask("/").expect("a response");
+    let load = start_load(&fleet, 150);
+    let mut connection = KeepAliveConnection::open(fleet.outside(), fleet.node(2).traffic_address()).expect("a connection");
+    connection.get("/").expect("a response");
 
     fleet.kill_agent(2);
-    connection.ask("/").expect("a response without an agent");
-    fleet.restart(2);
+    connection.get("/").expect("a response without an agent");
+    fleet.restart_agent(2);
     fleet.wait_formed();
     assert_eq!(
-        reported(&fleet, 2).pid,
+        haproxy_status(&fleet, 2).pid,
         process.pid,
         "HAProxy must be adopted, not replaced"
     );
     assert_eq!(fleet.node(2).haproxy(), process);
-    connection.ask("/").expect("a response after the agent restarted");
+    connection.get("/").expect("a response after the agent restarted");
 
-    fleet.apply_everywhere(1, &fleet.spec("second"));
+    fleet.apply_and_wait(1, &fleet.spec("second"));
     assert_eq!(
-        fleet.ask(2).expect("a response").header(MARKER),
+        fleet.http_get(2).expect("a response").header(MARKER_HEADER),
         Some("second"),
         "the adopted HAProxy can be reloaded"
     );
-    load.stop_whole();
+    load.stop_expecting_no_errors();
 }
 
 #[test]
 #[ignore = "needs root"]
 fn reloads_under_load_are_hitless() {
-    let (fleet, _) = Fleet::serving();
-    let load = load(&fleet, 300);
+    let (fleet, _) = Fleet::start_serving();
+    let load = start_load(&fleet, 300);
     for round in 0..5 {
         let before: Vec<_> = fleet
-            .numbers()
+            .node_numbers()
             .iter()
-            .map(|number| reported(&fleet, *number).pid)
+            .map(|number| haproxy_status(&fleet, *number).pid)
             .collect();
         let marker = format!("round-{round}");
-        fleet.apply_everywhere(1, &fleet.spec(&marker));
+        fleet.apply_and_wait(1, &fleet.spec(&marker));
         fleet.wait_served(&marker);
-        for (number, before) in fleet.numbers().into_iter().zip(before) {
-            wait_until("the reload starts a new process", PATIENCE, || {
-                reported(&fleet, number).pid != before
+        for (number, before) in fleet.node_numbers().into_iter().zip(before) {
+            wait_until("the reload starts a new process", FLEET_TIMEOUT, || {
+                haproxy_status(&fleet, number).pid != before
             });
         }
     }
-    load.stop_whole();
+    load.stop_expecting_no_errors();
     assert!(
-        reported(&fleet, 1).handover.contains("pass-fds"),
+        haproxy_status(&fleet, 1).handover.contains("pass-fds"),
         "{:?}",
-        reported(&fleet, 1)
+        haproxy_status(&fleet, 1)
     );
-    for number in fleet.numbers() {
+    for number in fleet.node_numbers() {
         fleet.node(number).haproxy();
     }
 }
@@ -107,28 +107,28 @@ fn reloads_under_load_are_hitless() {
 #[test]
 #[ignore = "needs root"]
 fn idle_connections_survive_automatic_and_manual_reloads() {
-    let (fleet, _) = Fleet::serving();
+    let (fleet, _) = Fleet::start_serving();
     for round in 0..3 {
-        let mut connection = Kept::open(fleet.outside(), fleet.node(1).traffic()).expect("a connection");
-        connection.ask("/").expect("a response");
+        let mut connection = KeepAliveConnection::open(fleet.outside(), fleet.node(1).traffic_address()).expect("a connection");
+        connection.get("/").expect("a response");
         let marker = format!("round-{round}");
-        fleet.apply_everywhere(1, &fleet.spec(&marker));
+        fleet.apply_and_wait(1, &fleet.spec(&marker));
         fleet.wait_served(&marker);
-        connection.ask("/").expect("a response from the old process");
+        connection.get("/").expect("a response from the old process");
     }
 
     let before = fleet
-        .numbers()
+        .node_numbers()
         .into_iter()
-        .map(|number| reported(&fleet, number).pid);
+        .map(|number| haproxy_status(&fleet, number).pid);
     let before: Vec<_> = before.collect();
-    let mut connection = Kept::open(fleet.outside(), fleet.node(2).traffic()).expect("a connection");
-    connection.ask("/").expect("a response");
+    let mut connection = KeepAliveConnection::open(fleet.outside(), fleet.node(2).traffic_address()).expect("a connection");
+    connection.get("/").expect("a response");
     // SIGHUP must not stop the agent. It can come from a closed terminal, or from an operator who expects it to reload
     // a daemon.
     fleet.node(1).agent_process().signal(Signal::HUP);
     let ids: Vec<_> = fleet
-        .numbers()
+        .node_numbers()
         .into_iter()
         .map(|number| fleet.node(number).id())
         .collect();
@@ -138,7 +138,7 @@ fn idle_connections_survive_automatic_and_manual_reloads() {
     ]
     .concat();
     let reloaded: Vec<v1::ReloadNodeResponse> =
-        fleet.client_of(1).run(&args).expect_code(0).json();
+        fleet.client_for(1).run(&args).expect_code(0).json();
     for ((response, before), id) in reloaded.iter().zip(before).zip(&ids) {
         let reload = response.reload.clone().unwrap_or_default();
         assert!(
@@ -148,50 +148,50 @@ fn idle_connections_survive_automatic_and_manual_reloads() {
         assert_eq!(reload.reason, "it was asked for");
     }
     assert_eq!(reloaded.len(), ids.len());
-    connection.ask("/").expect("a response from the old process");
+    connection.get("/").expect("a response from the old process");
 }
 
 #[test]
 #[ignore = "needs root"]
 fn killing_the_agent_during_a_reload_loses_no_requests() {
-    let (fleet, _) = Fleet::serving();
+    let (fleet, _) = Fleet::start_serving();
     let (victim, leader) = (fleet.follower(), fleet.leader());
-    let load = load(&fleet, 150);
+    let load = start_load(&fleet, 150);
     for round in 0_u32..12 {
         let marker = format!("round-{round}");
         fleet.apply(leader, &fleet.spec(&marker));
         let (started, delay) = (Instant::now(), Duration::from_millis(25) * round);
-        wait_until("the delay into the reload elapses", PATIENCE, || {
+        wait_until("the delay into the reload elapses", FLEET_TIMEOUT, || {
             started.elapsed() >= delay
         });
         fleet.kill_agent(victim);
-        assert!(fleet.ask(victim).is_ok(), "round {round}");
-        fleet.restart(victim);
+        assert!(fleet.http_get(victim).is_ok(), "round {round}");
+        fleet.restart_agent(victim);
         fleet.wait_served(&marker);
     }
     fleet.node(victim).haproxy();
-    load.stop_whole();
+    load.stop_expecting_no_errors();
 }
 
 #[test]
 #[ignore = "needs root"]
 fn killing_the_agent_during_drop_syn_does_not_block_traffic() {
-    let drop_syn = |settings: &mut Settings| {
-        settings.haproxy.push("handover = \"drop-syn\"".into());
+    let drop_syn = |settings: &mut AgentSettings| {
+        settings.haproxy_lines.push("handover = \"drop-syn\"".into());
     };
     let fleet = Fleet::builder().nodes(1).settings(drop_syn).start();
-    fleet.apply_everywhere(1, &fleet.spec("first"));
+    fleet.apply_and_wait(1, &fleet.spec("first"));
     for round in 0_u32..12 {
         let marker = format!("round-{round}");
         fleet.apply(1, &fleet.spec(&marker));
         let (started, delay) = (Instant::now(), Duration::from_millis(35) * round);
-        wait_until("the delay into the handover elapses", PATIENCE, || {
+        wait_until("the delay into the handover elapses", FLEET_TIMEOUT, || {
             started.elapsed() >= delay
         });
         fleet.kill_agent(1);
         // Any firewall rule that the agent left behind must expire without an agent.
-        wait_for("traffic flows", Duration::from_secs(10), || fleet.ask(1));
-        fleet.restart(1);
+        wait_for("traffic flows", Duration::from_secs(10), || fleet.http_get(1));
+        fleet.restart_agent(1);
         fleet.wait_formed();
         fleet.wait_served(&marker);
     }
@@ -200,34 +200,34 @@ fn killing_the_agent_during_drop_syn_does_not_block_traffic() {
 #[test]
 #[ignore = "needs root"]
 fn dead_haproxy_is_restarted() {
-    let (fleet, _) = Fleet::serving();
+    let (fleet, _) = Fleet::start_serving();
     fleet.node(3).haproxy().kill();
     fleet.wait_served_by(&[3], "first");
-    fleet.wait_apply(3, |apply| apply.state() == v1::apply_status::State::Applied);
+    fleet.wait_apply_status(3, |apply| apply.state() == v1::apply_status::State::Applied);
 }
 
 #[test]
 #[ignore = "needs root"]
 fn apply_rejects_a_port_in_use_on_any_node() {
-    let (fleet, first) = Fleet::serving();
+    let (fleet, first) = Fleet::start_serving();
     let address = fleet.node(2).address();
     let listener = fleet
         .node(2)
         .namespace()
         .run(|| TcpListener::bind((address, 9090)));
     let listener = listener.expect("the port is free for another program");
-    let load = load(&fleet, 150);
+    let load = start_load(&fleet, 150);
 
-    let second = fleet.spec_on("second", &[8080, 9090]);
-    let client = fleet.client_of(1);
+    let second = fleet.spec_on_ports("second", &[8080, 9090]);
+    let client = fleet.client_for(1);
     let rejected = client.apply(&second, &["--wait", "60s"]).expect_code(2);
-    rejected.expect_complaint(&["n2", "9090", "free it"]);
-    assert_eq!(fleet.current(1), first);
+    rejected.expect_stderr(&["n2", "9090", "free it"]);
+    assert_eq!(fleet.spec_revision(1), first);
 
     drop(listener);
     client.apply(&second, &["--wait", "60s"]).expect_code(0);
     fleet.wait_served("second");
-    load.stop_whole();
+    load.stop_expecting_no_errors();
 }
 
 #[test]
@@ -239,11 +239,11 @@ fn spec_must_be_valid_for_every_haproxy_version_in_the_fleet() {
     };
     let fleet = Fleet::builder().settings(move |settings| {
         if settings.id == "n3" {
-            settings.haproxy.push(format!("binary = {other_binary:?}"));
+            settings.haproxy_lines.push(format!("binary = {other_binary:?}"));
         }
     });
     let fleet = fleet.start();
-    let first = fleet.apply_everywhere(1, &fleet.spec("first"));
+    let first = fleet.apply_and_wait(1, &fleet.spec("first"));
     let spec_with = |line: &str| {
         let lines = format!("    raw:\n      - {line}\n");
         fleet.spec("second").replacen("    raw:\n", &lines, 1)
@@ -252,7 +252,7 @@ fn spec_must_be_valid_for_every_haproxy_version_in_the_fleet() {
         .scratch()
         .file("new.yaml", &spec_with("http-request pause 1ms"));
     let check = ["spec", "check", file.to_str().expect("a UTF-8 path")];
-    let rejections = [1, 3].map(|number| fleet.client_of(number).run(&check).expect_code(2));
+    let rejections = [1, 3].map(|number| fleet.client_for(number).run(&check).expect_code(2));
     let matching = rejections.iter().filter(|rejection| {
         let message = rejection
             .stderr
@@ -263,35 +263,35 @@ fn spec_must_be_valid_for_every_haproxy_version_in_the_fleet() {
     });
     assert_eq!(matching.count(), 1, "only one version should accept it: {rejections:?}");
     let rejected = fleet.client().apply(&spec_with("http-request pause 1ms"), &[]);
-    rejected.expect_refusal(2, &["pause"]);
-    assert_eq!(fleet.current(1), first);
+    rejected.expect_failure(2, &["pause"]);
+    assert_eq!(fleet.spec_revision(1), first);
 
-    fleet.stop(3);
-    let applied = fleet.client_of(1).apply(&fleet.spec("second"), &[]);
-    written(&applied);
-    applied.expect_complaint(&["n3", "has not checked it"]);
-    fleet.go_on(3);
+    fleet.suspend_agent(3);
+    let applied = fleet.client_for(1).apply(&fleet.spec("second"), &[]);
+    committed_revision(&applied);
+    applied.expect_stderr(&["n3", "has not checked it"]);
+    fleet.resume_agent(3);
     fleet.wait_served("second");
 }
 
 /// Returns the stderr of `agent --check` and of starting the agent, with `binary` as the HAProxy binary.
-fn complaints(binary: &str) -> [String; 2] {
+fn startup_errors(binary: &str) -> [String; 2] {
     let line = format!("binary = {binary:?}");
     let fleet = Fleet::builder()
         .nodes(1)
-        .settings(move |settings| settings.haproxy.push(line.clone()))
+        .settings(move |settings| settings.haproxy_lines.push(line.clone()))
         .prepare();
-    let settings: &Settings = fleet.node(1).settings();
-    settings.write();
+    let settings: &AgentSettings = fleet.node(1).settings();
+    settings.write_config();
     let mut check = settings.command();
     check.arg("--check");
-    let client = Client {
+    let client = CliClient {
         namespace: Some(fleet.node(1).namespace()),
         ..fleet.client()
     };
-    let checked = client.finish(check);
+    let checked = client.run_command(check);
     assert!(matches!(checked.code, Some(1 | 2)), "{checked}");
-    let started = client.finish(settings.command());
+    let started = client.run_command(settings.command());
     assert!(matches!(started.code, Some(1 | 2)), "{started}");
     [checked.stderr, started.stderr]
 }
@@ -299,7 +299,7 @@ fn complaints(binary: &str) -> [String; 2] {
 #[test]
 #[ignore = "needs root"]
 fn missing_haproxy_is_reported() {
-    for stderr in complaints("/nowhere/haproxy") {
+    for stderr in startup_errors("/nowhere/haproxy") {
         assert!(stderr.contains("/nowhere/haproxy"), "{stderr}");
     }
 }
@@ -307,13 +307,13 @@ fn missing_haproxy_is_reported() {
 #[test]
 #[ignore = "needs root"]
 fn unsupported_haproxy_version_is_reported() {
-    let scratch = hafleet_tests::scratch::Scratch::new();
+    let scratch = hafleet_tests::scratch::ScratchDir::new();
     let old = scratch.file(
         "haproxy",
         "#!/bin/sh\necho 'HAProxy version 2.2.9-2+deb11u6 2023/12/30'\n",
     );
     fs::set_permissions(&old, fs::Permissions::from_mode(0o755)).expect("a program");
-    for stderr in complaints(&old.display().to_string()) {
+    for stderr in startup_errors(&old.display().to_string()) {
         assert!(
             stderr.contains("2.2.9") && stderr.contains("2.4"),
             "{stderr}"
@@ -325,21 +325,21 @@ fn unsupported_haproxy_version_is_reported() {
 #[ignore = "needs root"]
 fn drop_syn_handover_is_hitless_and_leaves_no_rule() {
     let drop_syn =
-        |settings: &mut Settings| settings.haproxy.push("handover = \"drop-syn\"".into());
+        |settings: &mut AgentSettings| settings.haproxy_lines.push("handover = \"drop-syn\"".into());
     let fleet = Fleet::builder().nodes(1).settings(drop_syn).start();
-    fleet.apply_everywhere(1, &fleet.spec("first"));
+    fleet.apply_and_wait(1, &fleet.spec("first"));
     fleet.wait_served("first");
     assert!(
-        reported(&fleet, 1).handover.contains("drop-syn"),
+        haproxy_status(&fleet, 1).handover.contains("drop-syn"),
         "{:?}",
-        reported(&fleet, 1)
+        haproxy_status(&fleet, 1)
     );
-    let load = load(&fleet, 150);
+    let load = start_load(&fleet, 150);
     for marker in ["second", "third"] {
-        fleet.apply_everywhere(1, &fleet.spec(marker));
+        fleet.apply_and_wait(1, &fleet.spec(marker));
         fleet.wait_served(marker);
     }
-    let outcome = load.stop_whole();
+    let outcome = load.stop_expecting_no_errors();
     let rules = fleet
         .node(1)
         .namespace()

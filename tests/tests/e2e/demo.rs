@@ -5,12 +5,12 @@ use std::process::Command;
 use std::time::Duration;
 
 use hafleet_tests::demo::Demo;
-use hafleet_tests::machine::{hafleet, python, repository};
-use hafleet_tests::scratch::Scratch;
-use hafleet_tests::{Client, Namespace, wait_until};
+use hafleet_tests::host::{hafleet_binary, python, repository_root};
+use hafleet_tests::scratch::ScratchDir;
+use hafleet_tests::{CliClient, Namespace, wait_until};
 
 fn start(arguments: &[&str]) -> Demo {
-    Demo::start(&hafleet(), Scratch::new(), arguments, |_| {})
+    Demo::start(&hafleet_binary(), ScratchDir::new(), arguments, |_| {})
 }
 
 #[test]
@@ -21,7 +21,7 @@ fn demo_serves_and_exits_after_its_duration() {
     [11, 12, 13]
         .into_iter()
         .for_each(|node| demo.assert_serves(node));
-    let output = demo.said();
+    let output = demo.output();
     for word in ["127.0.0.11:8080", "HAFLEET_ENDPOINT", "HAFLEET_IDENTITY"] {
         assert!(output.contains(word), "{word} is missing in {output}");
     }
@@ -42,8 +42,8 @@ fn demo_serves_and_exits_after_its_duration() {
         3,
         "{output}"
     );
-    demo.end();
-    demo.assert_left_nothing();
+    demo.wait_exit();
+    demo.assert_no_leftovers();
 }
 
 #[test]
@@ -55,16 +55,16 @@ fn two_node_demo_exits_on_interrupt() {
         .into_iter()
         .for_each(|node| demo.assert_serves(node));
     demo.interrupt();
-    demo.end();
-    demo.assert_left_nothing();
+    demo.wait_exit();
+    demo.assert_no_leftovers();
 }
 
 #[test]
 #[ignore = "needs root"]
 fn demo_runs_without_root() {
-    let scratch = Scratch::new();
+    let scratch = ScratchDir::new();
     let program = scratch.path().join("hafleet");
-    fs::copy(hafleet(), &program).expect("a world-executable copy");
+    fs::copy(hafleet_binary(), &program).expect("a world-executable copy");
     for directory in ["demo", "home", "tmp", "run", "here"] {
         let path = scratch.directory(directory);
         std::os::unix::fs::chown(&path, Some(65534), Some(65534)).expect("chown to nobody");
@@ -84,8 +84,8 @@ fn demo_runs_without_root() {
     [11, 12, 13]
         .into_iter()
         .for_each(|node| demo.assert_serves(node));
-    demo.end();
-    demo.assert_left_nothing();
+    demo.wait_exit();
+    demo.assert_no_leftovers();
 }
 
 #[test]
@@ -93,8 +93,8 @@ fn demo_runs_without_root() {
 fn demo_reports_why_it_cannot_start() {
     let mut first = start(&["--nodes", "1"]);
     first.wait_ready();
-    let scratch = Scratch::new();
-    let client = Client {
+    let scratch = ScratchDir::new();
+    let client = CliClient {
         namespace: Some(first.namespace()),
         endpoints: vec![],
         identity: None,
@@ -104,22 +104,22 @@ fn demo_reports_why_it_cannot_start() {
     let second = client
         .run(&["demo", "--nodes", "1", "--dir", &dir, "--for", "1s"])
         .expect_code(1);
-    second.expect_complaint(&["127.0.0.11"]);
+    second.expect_stderr(&["127.0.0.11"]);
     first.assert_serves(11);
 
     // A directory in use is also rejected when the addresses are free, as they would be on another machine that shares
     // it.
     let other_namespace = Namespace::new("elsewhere");
-    let other_client = Client {
+    let other_client = CliClient {
         namespace: Some(&other_namespace),
         ..client.clone()
     };
     let used_dir = first.directory().display().to_string();
     let second = other_client.run(&["demo", "--dir", &used_dir, "--for", "1s"]);
-    let running = format!("process {}", first.process());
+    let running = format!("process {}", first.pid());
     second
         .expect_code(1)
-        .expect_complaint(&[&used_dir, &running, "127.0.0.11"]);
+        .expect_stderr(&[&used_dir, &running, "127.0.0.11"]);
     let status = first.client("127.0.0.11:7440").status();
     assert!(status.is_ok(), "the first demo's files must be intact: {status:?}");
 
@@ -127,9 +127,9 @@ fn demo_reports_why_it_cannot_start() {
         command.env("PATH", "/nowhere");
     });
     assert!(matches!(missing.code, Some(1 | 2)), "{missing}");
-    missing.expect_complaint(&["haproxy"]);
+    missing.expect_stderr(&["haproxy"]);
     first.interrupt();
-    first.end();
+    first.wait_exit();
     wait_until("all processes have exited", Duration::from_secs(10), || {
         first.namespace().processes().is_empty()
     });
@@ -139,16 +139,16 @@ fn demo_reports_why_it_cannot_start() {
 #[ignore = "needs root"]
 fn documented_elb_example_works_on_all_demo_nodes() {
     let Some(python) = python() else { return };
-    let page = fs::read_to_string(repository().join("docs/src/compatible.md")).expect("the page");
+    let page = fs::read_to_string(repository_root().join("docs/src/compatible.md")).expect("the page");
     let example = page.split_once("### Example with the demo fleet");
     let example = example.and_then(|(_, rest)| rest.split("```").nth(1));
     let example = example.and_then(|block| block.strip_prefix("sh\n"));
     let example = example.expect("an example for the demo");
     let mut demo = start(&[]);
     demo.wait_ready();
-    let output = demo.said();
+    let output = demo.output();
     assert!(output.contains("http://127.0.0.11:7442"), "{output}");
-    let program = hafleet();
+    let program = hafleet_binary();
     let programs = [program.parent(), python.parent()];
     let programs = programs.into_iter().flatten();
     let programs = programs.map(|directory| format!("{}:", directory.display()));
@@ -170,6 +170,6 @@ fn documented_elb_example_works_on_all_demo_nodes() {
     let printed = demo.namespace().output(&mut shell);
     assert_eq!(printed.matches("site1 answers /").count(), 3, "{printed}");
     demo.interrupt();
-    demo.end();
-    demo.assert_left_nothing();
+    demo.wait_exit();
+    demo.assert_no_leftovers();
 }

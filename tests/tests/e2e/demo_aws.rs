@@ -6,16 +6,16 @@ use std::path::PathBuf;
 use std::process::Command;
 
 use hafleet_tests::demo::Demo;
-use hafleet_tests::fleet::PATIENCE;
-use hafleet_tests::machine::{hafleet, python, repository};
-use hafleet_tests::scratch::Scratch;
+use hafleet_tests::fleet::FLEET_TIMEOUT;
+use hafleet_tests::host::{hafleet_binary, python, repository_root};
+use hafleet_tests::scratch::ScratchDir;
 use hafleet_tests::wait_for;
 
 /// Stands in for AWS and for a proxy. It must receive no connection.
 const DECOY: &str = "127.0.0.99:4566";
 
 /// Returns variables that would send the SDK, the AWS CLI or curl somewhere other than the demo.
-fn user_environment(scratch: &Scratch) -> Vec<(&'static str, String)> {
+fn user_environment(scratch: &ScratchDir) -> Vec<(&'static str, String)> {
     let url = format!("http://{DECOY}");
     let profile = format!("[profile production]\nregion = eu-west-1\nendpoint_url = {url}\n");
     let config = scratch.file("aws-config", &profile);
@@ -69,7 +69,7 @@ impl Terminal<'_> {
     /// Repeats the last command of `step` until its output satisfies `is_expected`.
     fn observe(&self, step: &str, is_expected: impl Fn(&str) -> bool) {
         let command = step.lines().last().unwrap();
-        wait_for(step, PATIENCE, || {
+        wait_for(step, FLEET_TIMEOUT, || {
             let output = self.run(command);
             is_expected(&output).then_some(()).ok_or(output)
         });
@@ -88,17 +88,17 @@ impl Terminal<'_> {
 #[ignore = "needs root"]
 fn printed_commands_work_and_reach_only_the_emulator() {
     let Some(python) = python() else { return };
-    let files = Scratch::new();
+    let files = ScratchDir::new();
     let environment = user_environment(&files);
     let mut command = Command::new(python);
-    command.arg("-I").arg(repository().join("scripts/demo-aws"));
-    command.arg(hafleet()).envs(environment.clone());
-    let mut demo = Demo::spawn(command, Scratch::new(), |_| {});
+    command.arg("-I").arg(repository_root().join("scripts/demo-aws"));
+    command.arg(hafleet_binary()).envs(environment.clone());
+    let mut demo = Demo::spawn(command, ScratchDir::new(), |_| {});
     let decoy = demo.namespace().run(|| TcpListener::bind(DECOY)).unwrap();
     decoy.set_nonblocking(true).unwrap();
     demo.wait_ready();
 
-    let printed = demo.said();
+    let printed = demo.output();
     let steps = printed.split("\n\n").filter(|step| step.starts_with("  #"));
     let [setup, launch, terminate, kill, restart, kill_leader] = steps.collect::<Vec<_>>()[..]
     else {
@@ -150,7 +150,7 @@ fn printed_commands_work_and_reach_only_the_emulator() {
     }
 
     demo.interrupt();
-    demo.end();
-    demo.assert_left_nothing();
+    demo.wait_exit();
+    demo.assert_no_leftovers();
     assert_eq!(decoy.accept().unwrap_err().kind(), ErrorKind::WouldBlock);
 }

@@ -1,41 +1,41 @@
 //! Service discovery: servers are added and removed without a reload, and no failure removes a server.
 
 use hafleet_api::v1;
-use hafleet_tests::backend::Backend;
-use hafleet_tests::fleet::PATIENCE;
-use hafleet_tests::listed::List;
-use hafleet_tests::load::{Load, Plan};
+use hafleet_tests::backend::BackendServer;
+use hafleet_tests::fleet::FLEET_TIMEOUT;
+use hafleet_tests::server_list::ServerListFile;
+use hafleet_tests::load::{Load, LoadPlan};
 use hafleet_tests::process::Process;
 use hafleet_tests::terminal::Terminal;
 use hafleet_tests::{Fleet, wait_for};
 
-fn addresses(servers: &[Backend]) -> impl Iterator<Item = std::net::SocketAddr> {
-    servers.iter().map(Backend::address)
+fn addresses(servers: &[BackendServer]) -> impl Iterator<Item = std::net::SocketAddr> {
+    servers.iter().map(BackendServer::address)
 }
 
 /// Starts a three-node fleet that discovers four servers from a file. `discovery_settings` are extra lines for the
 /// spec.
-fn found(discovery_settings: &[&str]) -> (Fleet, List, Vec<Backend>) {
+fn start_fleet(discovery_settings: &[&str]) -> (Fleet, ServerListFile, Vec<BackendServer>) {
     let fleet = Fleet::builder().start();
     let servers = fleet.start_servers(8101..8105);
-    let list = List::new(fleet.scratch());
+    let list = ServerListFile::new(fleet.scratch());
     list.write(addresses(&servers));
     fleet.apply(1, &list.spec(discovery_settings));
-    fleet.wait_served_from(&fleet.numbers(), &servers);
+    fleet.wait_routes_to(&fleet.node_numbers(), &servers);
     (fleet, list, servers)
 }
 
 fn haproxies(fleet: &Fleet) -> Vec<Process> {
-    let numbers = fleet.numbers().into_iter();
+    let numbers = fleet.node_numbers().into_iter();
     numbers.map(|number| fleet.node(number).haproxy()).collect()
 }
 
 /// Waits until all nodes have the endpoints revision that `revision` returns.
 #[track_caller]
-fn wait_all_have(fleet: &Fleet, revision: impl Fn() -> String) {
-    wait_for("all nodes have the same revision", PATIENCE, || {
-        let (numbers, revision) = (fleet.numbers().into_iter(), revision());
-        let stored: Vec<_> = numbers.map(|number| fleet.endpoints(number)).collect();
+fn wait_for_endpoints_revision(fleet: &Fleet, revision: impl Fn() -> String) {
+    wait_for("all nodes have the same revision", FLEET_TIMEOUT, || {
+        let (numbers, revision) = (fleet.node_numbers().into_iter(), revision());
+        let stored: Vec<_> = numbers.map(|number| fleet.endpoints_revision(number)).collect();
         let all_match = stored.iter().all(|stored| *stored == revision);
         all_match
             .then_some(())
@@ -43,13 +43,13 @@ fn wait_all_have(fleet: &Fleet, revision: impl Fn() -> String) {
     });
 }
 
-fn load(fleet: &Fleet) -> Load {
-    let numbers = fleet.numbers().into_iter();
-    let targets = numbers.map(|number| fleet.node(number).traffic()).collect();
-    Load::start(fleet.outside(), Plan { targets, rate: 150 })
+fn start_load(fleet: &Fleet) -> Load {
+    let numbers = fleet.node_numbers().into_iter();
+    let targets = numbers.map(|number| fleet.node(number).traffic_address()).collect();
+    Load::start(fleet.outside(), LoadPlan { targets, rate: 150 })
 }
 
-fn backend(sources: &v1::ListSourcesResponse) -> v1::BackendStatus {
+fn app_backend(sources: &v1::ListSourcesResponse) -> v1::BackendStatus {
     let app = sources.backends.iter().find(|item| item.backend == "app");
     app.cloned().unwrap_or_default()
 }
@@ -57,21 +57,21 @@ fn backend(sources: &v1::ListSourcesResponse) -> v1::BackendStatus {
 #[test]
 #[ignore = "needs root"]
 fn discovered_server_reaches_all_nodes_without_a_reload() {
-    let (fleet, list, mut servers) = found(&[]);
+    let (fleet, list, mut servers) = start_fleet(&[]);
     let before = haproxies(&fleet);
-    let load = load(&fleet);
+    let load = start_load(&fleet);
     servers.extend(fleet.start_servers(8105..8107));
     list.write(addresses(&servers));
-    fleet.wait_served_from(&fleet.numbers(), &servers);
+    fleet.wait_routes_to(&fleet.node_numbers(), &servers);
 
     // Removing two of six servers stays below `max_shrink`.
     list.write(addresses(&servers).skip(2));
-    fleet.wait_served_from(&fleet.numbers(), &servers[2..]);
-    load.stop_whole();
+    fleet.wait_routes_to(&fleet.node_numbers(), &servers[2..]);
+    load.stop_expecting_no_errors();
     assert_eq!(haproxies(&fleet), before, "HAProxy must not reload");
 
     // The status shows that all nodes have applied the endpoints, and `render` and `plan` agree with it.
-    wait_for("all nodes report the latest endpoints", PATIENCE, || {
+    wait_for("all nodes report the latest endpoints", FLEET_TIMEOUT, || {
         let status = fleet.status_of(2)?;
         let newest = status.endpoints.clone().unwrap_or_default().revision;
         let state = |node: &v1::NodeStatus| node.endpoints.clone().unwrap_or_default();
@@ -95,8 +95,8 @@ fn loopback_server_needs_opt_in_unless_already_present() {
     let fleet = Fleet::builder().nodes(1).start();
     let mut servers = fleet.start_servers([8101]);
     let loopback = "127.0.0.1:8102".parse().expect("an address");
-    let local_server = Backend::start(fleet.node(1).namespace(), loopback, "s8102");
-    let list = List::new(fleet.scratch());
+    let local_server = BackendServer::start(fleet.node(1).namespace(), loopback, "s8102");
+    let list = ServerListFile::new(fleet.scratch());
     list.write([servers[0].address(), loopback]);
     let default_spec = list.spec(&[]);
     let opt_in_spec = default_spec.replace(".json }", ".json, loopback: true }");
@@ -106,35 +106,35 @@ fn loopback_server_needs_opt_in_unless_already_present() {
     };
     fleet.apply(1, &default_spec);
     fleet.wait_sources(1, "the server is rejected with a remedy", is_rejected);
-    fleet.wait_served_from(&[1], &servers);
+    fleet.wait_routes_to(&[1], &servers);
 
     fleet.apply(1, &opt_in_spec);
     servers.push(local_server);
-    fleet.wait_served_from(&[1], &servers);
+    fleet.wait_routes_to(&[1], &servers);
     // This is the state of a fleet that had the server before the opt-in was required.
     fleet.apply(1, &default_spec);
     for command in [&["status"][..], &["check", "security"]] {
-        wait_for("the retained server is reported", PATIENCE, || {
+        wait_for("the retained server is reported", FLEET_TIMEOUT, || {
             let output = fleet.client().run(command);
             let is_reported = output.stdout.contains("on loopback") && output.stdout.contains("s8102");
             is_reported.then_some(()).ok_or(output.to_string())
         });
     }
-    fleet.assert_served_from(1, &servers);
+    fleet.assert_routes_to(1, &servers);
 
     list.write([servers[0].address()]);
-    fleet.wait_served_from(&[1], &servers[..1]);
+    fleet.wait_routes_to(&[1], &servers[..1]);
     list.write(addresses(&servers));
     fleet.wait_sources(1, "the server is rejected when it reappears", is_rejected);
-    fleet.assert_served_from(1, &servers[..1]);
+    fleet.assert_routes_to(1, &servers[..1]);
 }
 
 #[test]
 #[ignore = "needs root"]
 fn new_leader_resumes_discovery() {
-    let (fleet, list, mut servers) = found(&[]);
-    let (leader, before) = (fleet.leader(), fleet.endpoints(fleet.follower()));
-    let load = load(&fleet);
+    let (fleet, list, mut servers) = start_fleet(&[]);
+    let (leader, before) = (fleet.leader(), fleet.endpoints_revision(fleet.follower()));
+    let load = start_load(&fleet);
     fleet.kill_agent(leader);
     let next = fleet.leader();
     assert_ne!(next, leader);
@@ -143,24 +143,24 @@ fn new_leader_resumes_discovery() {
         sources.sources.iter().all(has_responded) && !sources.sources.is_empty()
     });
     assert_eq!(sources.leader, fleet.node(next).id());
-    assert_eq!(backend(&sources).servers, 4, "{sources:#?}");
-    assert_eq!(fleet.endpoints(next), before, "the endpoints must not be rewritten");
+    assert_eq!(app_backend(&sources).servers, 4, "{sources:#?}");
+    assert_eq!(fleet.endpoints_revision(next), before, "the endpoints must not be rewritten");
 
     servers.extend(fleet.start_servers(8105..8106));
     list.write(addresses(&servers));
-    let others = fleet.but(&[leader]);
-    fleet.wait_served_from(&others, &servers);
-    fleet.restart(leader);
-    fleet.wait_served_from(&fleet.numbers(), &servers);
-    load.stop_whole();
+    let others = fleet.all_except(&[leader]);
+    fleet.wait_routes_to(&others, &servers);
+    fleet.restart_agent(leader);
+    fleet.wait_routes_to(&fleet.node_numbers(), &servers);
+    load.stop_expecting_no_errors();
 }
 
 #[test]
 #[ignore = "needs root"]
 fn failing_source_removes_no_servers() {
-    let (fleet, list, servers) = found(&[]);
+    let (fleet, list, servers) = start_fleet(&[]);
     let follower = fleet.follower();
-    let before = fleet.endpoints(follower);
+    let before = fleet.endpoints_revision(follower);
     list.remove();
     let sources = fleet.wait_sources(follower, "the error is reported", |sources| {
         sources
@@ -170,7 +170,7 @@ fn failing_source_removes_no_servers() {
     });
     let source = &sources.sources[0];
     assert!(source.failing_since.is_some(), "{sources:#?}");
-    assert_eq!((source.found, backend(&sources).servers), (4, 4));
+    assert_eq!((source.found, app_backend(&sources).servers), (4, 4));
     let table = fleet.client().run(&["sources"]).expect_code(0);
     for expected in ["file /", "fails since", "app", "as its sources say"] {
         assert!(table.stdout.contains(expected), "{expected:?} is not in {table}");
@@ -186,74 +186,74 @@ fn failing_source_removes_no_servers() {
             .iter()
             .any(|source| !source.error.is_empty())
     });
-    for number in fleet.numbers() {
-        fleet.assert_served_from(number, &servers);
+    for number in fleet.node_numbers() {
+        fleet.assert_routes_to(number, &servers);
     }
-    assert_eq!(fleet.endpoints(next), before);
+    assert_eq!(fleet.endpoints_revision(next), before);
     list.write(addresses(&servers));
     fleet.wait_sources(next, "the source recovers", |sources| {
         sources.sources.iter().all(|source| source.error.is_empty())
     });
-    assert_eq!(fleet.endpoints(next), before);
+    assert_eq!(fleet.endpoints_revision(next), before);
 }
 
 #[test]
 #[ignore = "needs root"]
 fn mass_removal_is_held_until_approved() {
-    let (fleet, list, servers) = found(&["shrink_confirm: 100000"]);
+    let (fleet, list, servers) = start_fleet(&["shrink_confirm: 100000"]);
     let follower = fleet.follower();
-    let before = fleet.endpoints(follower);
+    let before = fleet.endpoints_revision(follower);
     list.write(addresses(&servers[..1]));
     let sources = fleet.wait_sources(follower, "the removal is held", |sources| {
-        backend(sources).held.is_some()
+        app_backend(sources).held.is_some()
     });
-    let held = backend(&sources).held.expect("the removal is held");
+    let held = app_backend(&sources).held.expect("the removal is held");
     assert_eq!(held.going, ["s8102", "s8103", "s8104"], "{held:?}");
     assert!(held.reason.contains("3 of 4"), "{held:?}");
-    for number in fleet.numbers() {
-        fleet.assert_served_from(number, &servers);
+    for number in fleet.node_numbers() {
+        fleet.assert_routes_to(number, &servers);
     }
-    assert_eq!(fleet.endpoints(follower), before);
+    assert_eq!(fleet.endpoints_revision(follower), before);
     let table = fleet.client().run(&["sources"]).expect_code(0);
     for expected in ["holds back 3", "hafleet source approve app"] {
         assert!(table.stdout.contains(expected), "{expected:?} is not in {table}");
     }
 
     // Viewers cannot approve a removal, and a backend without sources has none to approve.
-    fleet.authority().person("vera", "viewer");
+    fleet.ca().issue_user("vera", "viewer");
     let vera = fleet.client_as("vera", &[follower]);
     let confirm = ["sources", "confirm", "app"];
     vera.run(&["sources"]).expect_code(0);
     let denied = vera.run(&confirm);
     assert_ne!(denied.code, Some(0), "{denied}");
-    denied.expect_complaint(&["operator"]);
+    denied.expect_stderr(&["operator"]);
     let unknown = fleet.client().run(&["sources", "confirm", "nobody"]);
-    unknown.expect_refusal(2, &["nobody", "app"]);
+    unknown.expect_failure(2, &["nobody", "app"]);
 
-    fleet.authority().person("olaf", "operator");
+    fleet.ca().issue_user("olaf", "operator");
     let olaf = fleet.client_as("olaf", &[follower]);
     let prompt = "clients lose 3 of 4 servers of app: s8102, s8103, s8104";
-    assert_eq!(Terminal::answered(&olaf, &confirm, prompt, "n\n"), Some(3));
+    assert_eq!(Terminal::run_with_confirmation(&olaf, &confirm, prompt, "n\n"), Some(3));
     // Approving three removals does not approve a fourth that is held while the prompt is open.
     let wait_for_held = |count: usize| {
         fleet.wait_sources(follower, "the expected removals are held", move |sources| {
-            backend(sources)
+            app_backend(sources)
                 .held
                 .is_some_and(|held| held.going.len() == count)
         });
     };
     let mut terminal = Terminal::start(&olaf, 250, &confirm);
-    terminal.wait_shown("[y/N]");
+    terminal.wait_for_text("[y/N]");
     list.write([]);
     wait_for_held(4);
     terminal.press("y\n");
-    terminal.wait_shown("4 servers of app would go now, and not these");
-    assert_eq!(terminal.wait_ended().code(), Some(2));
+    terminal.wait_for_text("4 servers of app would go now, and not these");
+    assert_eq!(terminal.wait_exit().code(), Some(2));
     list.write(addresses(&servers[..1]));
     wait_for_held(3);
     let confirmed = olaf.run(&confirm).expect_code(0);
     assert!(confirmed.stdout.contains("s8102"), "{confirmed}");
-    fleet.wait_served_from(&fleet.numbers(), &servers[..1]);
+    fleet.wait_routes_to(&fleet.node_numbers(), &servers[..1]);
     let again = olaf.run(&confirm).expect_code(0);
     assert!(again.stdout.contains("nothing"), "{again}");
 }
@@ -261,9 +261,9 @@ fn mass_removal_is_held_until_approved() {
 #[test]
 #[ignore = "needs root"]
 fn discovery_continues_on_the_last_agent() {
-    let (fleet, list, mut servers) = found(&[]);
+    let (fleet, list, mut servers) = start_fleet(&[]);
     let last = fleet.follower();
-    for number in fleet.numbers() {
+    for number in fleet.node_numbers() {
         if number != last {
             fleet.kill_agent(number);
         }
@@ -271,19 +271,19 @@ fn discovery_continues_on_the_last_agent() {
     assert_eq!(fleet.leader(), last);
     servers.extend(fleet.start_servers(8105..8106));
     list.write(addresses(&servers));
-    fleet.wait_served_from(&[last], &servers);
+    fleet.wait_routes_to(&[last], &servers);
     // The nodes without an agent receive no update and keep their servers.
-    for number in fleet.numbers() {
+    for number in fleet.node_numbers() {
         if number != last {
-            fleet.assert_served_from(number, &servers[..4]);
+            fleet.assert_routes_to(number, &servers[..4]);
         }
     }
-    for number in fleet.numbers() {
+    for number in fleet.node_numbers() {
         if number != last {
-            fleet.restart(number);
+            fleet.restart_agent(number);
         }
     }
-    fleet.wait_served_from(&fleet.numbers(), &servers);
+    fleet.wait_routes_to(&fleet.node_numbers(), &servers);
     let status = fleet.status_of(last).expect("a running agent responds");
     assert!(status.conflicts.is_empty(), "{status:#?}");
 }
@@ -291,24 +291,24 @@ fn discovery_continues_on_the_last_agent() {
 #[test]
 #[ignore = "needs root"]
 fn restarted_agents_serve_stored_endpoints_while_the_source_is_down() {
-    let (fleet, list, servers) = found(&[]);
-    for number in fleet.numbers() {
+    let (fleet, list, servers) = start_fleet(&[]);
+    for number in fleet.node_numbers() {
         fleet.kill_agent(number);
         fleet.node(number).haproxy().kill();
     }
     list.remove();
-    for number in fleet.numbers() {
-        fleet.restart(number);
+    for number in fleet.node_numbers() {
+        fleet.restart_agent(number);
     }
-    fleet.wait_served_from(&fleet.numbers(), &servers);
+    fleet.wait_routes_to(&fleet.node_numbers(), &servers);
     fleet.wait_sources(1, "the leader has polled the source", |sources| {
         sources
             .sources
             .iter()
             .any(|source| !source.error.is_empty())
     });
-    for number in fleet.numbers() {
-        fleet.assert_served_from(number, &servers);
+    for number in fleet.node_numbers() {
+        fleet.assert_routes_to(number, &servers);
     }
 }
 
@@ -317,8 +317,8 @@ fn restarted_agents_serve_stored_endpoints_while_the_source_is_down() {
 fn switching_to_a_new_source_is_hitless() {
     let fleet = Fleet::builder().start();
     let servers = fleet.start_servers(8101..8105);
-    let (list, next_list) = (List::new(fleet.scratch()), List::new(fleet.scratch()));
-    let line = |server: &Backend| {
+    let (list, next_list) = (ServerListFile::new(fleet.scratch()), ServerListFile::new(fleet.scratch()));
+    let line = |server: &BackendServer| {
         let (address, port) = (server.address().ip(), server.address().port());
         format!("      - {{ name: s{port}, address: {address}, port: {port} }}\n")
     };
@@ -326,37 +326,37 @@ fn switching_to_a_new_source_is_hitless() {
     let source_spec = list.spec(&[]);
     let (spec_prefix, _) = source_spec.split_once("    sources:").expect("the spec has sources");
     fleet.apply(1, &format!("{spec_prefix}    servers:\n{lines}"));
-    fleet.wait_served_from(&fleet.numbers(), &servers[..2]);
+    fleet.wait_routes_to(&fleet.node_numbers(), &servers[..2]);
 
-    let load = load(&fleet);
+    let load = start_load(&fleet);
     // The file does not exist yet, as if its path were wrong.
-    fleet.apply_everywhere(2, &source_spec);
+    fleet.apply_and_wait(2, &source_spec);
     fleet.wait_sources(1, "the old servers stay", |sources| {
-        backend(sources).servers == 2
+        app_backend(sources).servers == 2
     });
-    fleet.assert_served_from(3, &servers[..2]);
+    fleet.assert_routes_to(3, &servers[..2]);
     list.write(addresses(&servers[..3]));
-    fleet.wait_served_from(&fleet.numbers(), &servers[..3]);
+    fleet.wait_routes_to(&fleet.node_numbers(), &servers[..3]);
 
-    fleet.apply_everywhere(1, &next_list.spec(&[]));
-    fleet.assert_served_from(1, &servers[..3]);
+    fleet.apply_and_wait(1, &next_list.spec(&[]));
+    fleet.assert_routes_to(1, &servers[..3]);
     next_list.write(addresses(&servers[1..]));
-    fleet.wait_served_from(&fleet.numbers(), &servers[1..]);
-    load.stop_whole();
+    fleet.wait_routes_to(&fleet.node_numbers(), &servers[1..]);
+    load.stop_expecting_no_errors();
 
     // A backend without servers can only return errors, and `apply` reports that.
     let empty = fleet.scratch().file("empty.yaml", spec_prefix);
     let empty = empty.to_str().expect("a UTF-8 path");
     let applied = fleet.client().run(&["apply", empty, "--wait", "20s"]);
     let applied = applied.expect_code(1);
-    applied.expect_complaint(&["app has no server up", "It has no servers"]);
+    applied.expect_stderr(&["app has no server up", "It has no servers"]);
 }
 
 #[test]
 #[ignore = "needs root"]
 fn removing_a_source_removes_its_servers() {
-    let (fleet, list, _servers) = found(&[]);
-    fleet.apply_everywhere(1, &fleet.spec("listed"));
+    let (fleet, list, _servers) = start_fleet(&[]);
+    fleet.apply_and_wait(1, &fleet.spec("listed"));
     fleet.wait_served("listed");
     let sources = fleet.sources(1).expect("sources");
     assert!(sources.sources.is_empty(), "{sources:#?}");
@@ -368,20 +368,20 @@ fn removing_a_source_removes_its_servers() {
 #[test]
 #[ignore = "needs root"]
 fn endpoints_converge_after_a_partition() {
-    let (fleet, list, mut servers) = found(&[]);
+    let (fleet, list, mut servers) = start_fleet(&[]);
     let isolated = fleet.leader();
-    fleet.cut(isolated);
-    let others = fleet.but(&[isolated]);
+    fleet.partition(isolated);
+    let others = fleet.all_except(&[isolated]);
     fleet.leader_among(&others);
     servers.extend(fleet.start_servers(8105..8106));
     list.write(addresses(&servers));
     // Each side has a leader, and both leaders read the same file.
-    fleet.wait_served_from(&fleet.numbers(), &servers);
+    fleet.wait_routes_to(&fleet.node_numbers(), &servers);
     fleet.heal(isolated);
     fleet.wait_formed();
-    wait_all_have(&fleet, || fleet.endpoints(1));
-    for number in fleet.numbers() {
-        fleet.assert_served_from(number, &servers);
+    wait_for_endpoints_revision(&fleet, || fleet.endpoints_revision(1));
+    for number in fleet.node_numbers() {
+        fleet.assert_routes_to(number, &servers);
         let status = fleet.status_of(number).expect("a running agent responds");
         assert!(status.conflicts.is_empty(), "{status:#?}");
     }
@@ -390,18 +390,18 @@ fn endpoints_converge_after_a_partition() {
 #[test]
 #[ignore = "needs root"]
 fn resumed_leader_does_not_revert_newer_endpoints() {
-    let (fleet, list, mut servers) = found(&[]);
+    let (fleet, list, mut servers) = start_fleet(&[]);
     let leader = fleet.leader();
-    let others = fleet.but(&[leader]);
-    fleet.stop(leader);
+    let others = fleet.all_except(&[leader]);
+    fleet.suspend_agent(leader);
     fleet.leader_among(&others);
     servers.extend(fleet.start_servers(8105..8107));
     list.write(addresses(&servers));
-    fleet.wait_served_from(&others, &servers);
-    let newest = fleet.endpoints(others[0]);
-    fleet.go_on(leader);
-    fleet.wait_served_from(&fleet.numbers(), &servers);
+    fleet.wait_routes_to(&others, &servers);
+    let newest = fleet.endpoints_revision(others[0]);
+    fleet.resume_agent(leader);
+    fleet.wait_routes_to(&fleet.node_numbers(), &servers);
     fleet.wait_formed();
     // The revision written during the suspension wins over anything that the old leader wrote when it resumed.
-    wait_all_have(&fleet, || newest.clone());
+    wait_for_endpoints_revision(&fleet, || newest.clone());
 }

@@ -4,18 +4,18 @@ use std::net::TcpListener;
 
 use hafleet_api::v1;
 use hafleet_tests::Fleet;
-use hafleet_tests::backend::Backend;
-use hafleet_tests::certificate::Certificate;
+use hafleet_tests::backend::BackendServer;
+use hafleet_tests::certificate::TestCertificate;
 use hafleet_tests::deadline::wait_for;
 use hafleet_tests::etcd::Etcd;
-use hafleet_tests::fleet::PATIENCE;
-use hafleet_tests::listed::spec_of;
+use hafleet_tests::fleet::FLEET_TIMEOUT;
+use hafleet_tests::server_list::spec_with_source;
 
 fn start_etcd(fleet: &Fleet) -> Etcd<'_> {
     Etcd::start(fleet.outside(), fleet.outside_address(), fleet.scratch())
 }
 
-fn key(server: &Backend) -> String {
+fn key(server: &BackendServer) -> String {
     format!("/hafleet/shop/backends/app/s{}", server.address().port())
 }
 
@@ -29,14 +29,14 @@ fn etcd_key_becomes_a_server_on_all_nodes() {
         etcd.put(&key(server), &server.address().to_string());
     }
     let etcd_line = format!("etcd: {{ endpoints: ['{}'] }}", etcd.url());
-    fleet.apply(1, &spec_of("etcd: {}", &[&etcd_line]));
-    fleet.wait_served_from(&fleet.numbers(), &servers[..3]);
+    fleet.apply(1, &spec_with_source("etcd: {}", &[&etcd_line]));
+    fleet.wait_routes_to(&fleet.node_numbers(), &servers[..3]);
 
     let haproxy = fleet.node(2).haproxy();
     etcd.put(&key(&servers[3]), &servers[3].address().to_string());
-    fleet.wait_served_from(&fleet.numbers(), &servers);
+    fleet.wait_routes_to(&fleet.node_numbers(), &servers);
     etcd.delete(&key(&servers[0]));
-    fleet.wait_served_from(&fleet.numbers(), &servers[1..]);
+    fleet.wait_routes_to(&fleet.node_numbers(), &servers[1..]);
     etcd.put("/hafleet/shop/backends/app/wrong", "nowhere");
     let sources = fleet.wait_sources(1, "the invalid key is reported", |sources| {
         sources
@@ -48,14 +48,14 @@ fn etcd_key_becomes_a_server_on_all_nodes() {
         sources.sources[0].left_out[0].what.contains("wrong"),
         "{sources:#?}"
     );
-    for number in fleet.numbers() {
-        fleet.assert_served_from(number, &servers[1..]);
+    for number in fleet.node_numbers() {
+        fleet.assert_routes_to(number, &servers[1..]);
     }
     assert_eq!(fleet.node(2).haproxy(), haproxy, "HAProxy must not reload");
 }
 
 /// Returns a spec that defines only the frontend `web` and discovers services under `/haproxy`.
-fn with_services(etcd: &Etcd<'_>) -> String {
+fn services_spec(etcd: &Etcd<'_>) -> String {
     format!(
         "version: 1\ndiscovery:\n  poll_interval: 1s\n  etcd: {{ endpoints: ['{}'] }}\n  \
          services: {{ prefix: /haproxy, frontend: web }}\n\
@@ -65,7 +65,7 @@ fn with_services(etcd: &Etcd<'_>) -> String {
 }
 
 /// Registers a TCP service on `port` with one server.
-fn put_tcp(etcd: &Etcd<'_>, name: &str, port: u16, server: &Backend) {
+fn put_tcp_service(etcd: &Etcd<'_>, name: &str, port: u16, server: &BackendServer) {
     let put =
         |field: &str, value: &str| etcd.put(&format!("/haproxy/tcp-services/{name}/{field}"), value);
     put("upstreams/one", &server.address().to_string());
@@ -86,8 +86,8 @@ fn services_are_routed_and_a_port_conflict_affects_only_that_port() {
         "/haproxy/services/shop/upstreams/one",
         &servers[0].address().to_string(),
     );
-    let revision = fleet.apply(1, &with_services(&etcd));
-    fleet.wait_served_from(&fleet.numbers(), &servers[..1]);
+    let revision = fleet.apply(1, &services_spec(&etcd));
+    fleet.wait_routes_to(&fleet.node_numbers(), &servers[..1]);
 
     // Another process on node 2 uses the port of a new service. The node skips that port and reports the conflict.
     let node_address = fleet.node(2).address();
@@ -96,21 +96,21 @@ fn services_are_routed_and_a_port_conflict_affects_only_that_port() {
         .namespace()
         .run(|| TcpListener::bind((node_address, 9000)));
     let listener = listener.expect("a free port");
-    put_tcp(&etcd, "db", 9000, &servers[1]);
+    put_tcp_service(&etcd, "db", 9000, &servers[1]);
     let request = |number: usize| {
         let address = (fleet.node(number).address(), 9000).into();
         let timeout = std::time::Duration::from_secs(5);
-        hafleet_tests::request::ask_from(fleet.outside(), address, timeout)
+        hafleet_tests::request::http_get_from(fleet.outside(), address, timeout)
     };
     for number in [1, 3] {
-        wait_for("the other nodes serve the port", PATIENCE, || match request(number) {
+        wait_for("the other nodes serve the port", FLEET_TIMEOUT, || match request(number) {
             Ok(response) if response.body == "s8102" => Ok(()),
             response => Err(format!("{response:?}")),
         });
     }
     let wait_for_conflict = |should_exist: bool| {
         let description = format!("the port conflict is reported: {should_exist}");
-        wait_for(&description, PATIENCE, || {
+        wait_for(&description, FLEET_TIMEOUT, || {
             let problems = fleet.status_of(1)?.problems;
             let mut conflicts = problems.iter().filter(|problem| problem.id == "port-taken");
             let is_reported = conflicts.any(|problem| problem.node_ids == ["n2"] && problem.cause.contains("9000"));
@@ -120,16 +120,16 @@ fn services_are_routed_and_a_port_conflict_affects_only_that_port() {
         });
     };
     wait_for_conflict(true);
-    fleet.assert_served_from(2, &servers[..1]);
+    fleet.assert_routes_to(2, &servers[..1]);
 
     // Spec changes still reach all nodes during the conflict.
-    let next = fleet.apply(1, &format!("{}# once more\n", with_services(&etcd)));
+    let next = fleet.apply(1, &format!("{}# once more\n", services_spec(&etcd)));
     assert_ne!(next, revision);
     fleet.wait_converged(&next);
-    fleet.assert_served_from(2, &servers[..1]);
+    fleet.assert_routes_to(2, &servers[..1]);
 
     drop(listener);
-    wait_for("node 2 serves the port", PATIENCE, || match request(2) {
+    wait_for("node 2 serves the port", FLEET_TIMEOUT, || match request(2) {
         Ok(response) if response.body == "s8102" => Ok(()),
         response => Err(format!("{response:?}")),
     });
@@ -143,7 +143,7 @@ fn service_certificate_is_stored_in_the_fleet() {
     let etcd = start_etcd(&fleet);
     let servers = fleet.start_servers(8101..8102);
     let generate = |directory: &str, name: &str| {
-        Certificate::make(fleet.scratch().directory(directory), name, "ec:prime256v1")
+        TestCertificate::generate(fleet.scratch().directory(directory), name, "ec:prime256v1")
     };
     let default_pem = fleet
         .scratch()
@@ -159,19 +159,19 @@ fn service_certificate_is_stored_in_the_fleet() {
     put_field("port", "8101");
     put_field("upstreams/one", &servers[0].address().to_string());
     put_field("cert", &generate("first", "first.test").pem());
-    fleet.apply(1, &with_services(&etcd).replace(bind, &tls_binds));
-    fleet.wait_served_from(&fleet.numbers(), &servers);
+    fleet.apply(1, &services_spec(&etcd).replace(bind, &tls_binds));
+    fleet.wait_routes_to(&fleet.node_numbers(), &servers);
 
     let show_certificate = || {
         let args = ["certificate", "show", "etcd-shop.pem", "--output", "json"];
-        let finished = fleet.client_of(fleet.follower()).run(&args);
+        let finished = fleet.client_for(fleet.follower()).run(&args);
         match finished.code {
             Some(0) => Ok(finished.json::<v1::CertificateInfo>()),
             _ => Err(finished.to_string()),
         }
     };
     let wait_for_name = |name: &str| {
-        wait_for("the fleet has the certificate", PATIENCE, || {
+        wait_for("the fleet has the certificate", FLEET_TIMEOUT, || {
             let info = show_certificate()?;
             let subject_names = info.certificate.clone().unwrap_or_default().names;
             let is_used = info.used_by.iter().any(|user| user == "web");
@@ -201,6 +201,6 @@ fn service_certificate_is_stored_in_the_fleet() {
         "{sources:#?}"
     );
     wait_for_name("second.test");
-    fleet.assert_served_from(3, &servers);
+    fleet.assert_routes_to(3, &servers);
     assert_eq!(fleet.node(3).haproxy(), haproxy, "HAProxy must not reload");
 }

@@ -7,20 +7,20 @@ use std::process::{Child, Command, Stdio};
 use std::time::Instant;
 
 use hafleet_api::v1;
-use hafleet_tests::fleet::PATIENCE;
-use hafleet_tests::machine::hafleet;
+use hafleet_tests::fleet::FLEET_TIMEOUT;
+use hafleet_tests::host::hafleet_binary;
 use hafleet_tests::{Fleet, wait_for};
 
 /// A running `node drain --wait` command.
-struct Waiting {
+struct DrainCommand {
     child: Child,
-    said: BufReader<std::process::ChildStderr>,
+    stderr: BufReader<std::process::ChildStderr>,
 }
 
-impl Waiting {
-    fn begin(fleet: &Fleet, args: &[&str]) -> Self {
+impl DrainCommand {
+    fn spawn(fleet: &Fleet, args: &[&str]) -> Self {
         let client = fleet.client();
-        let mut command = Command::new(hafleet());
+        let mut command = Command::new(hafleet_binary());
         command.args(["node", "drain"]).args(args);
         for endpoint in &client.endpoints {
             command.args(["--endpoint", endpoint]);
@@ -37,28 +37,28 @@ impl Waiting {
         let stderr = child.stderr.take().expect("stderr is piped");
         Self {
             child,
-            said: BufReader::new(stderr),
+            stderr: BufReader::new(stderr),
         }
     }
 
     /// Reads stderr until it contains `expected`.
     #[track_caller]
-    fn wait_said(&mut self, expected: &str) {
+    fn wait_for_stderr(&mut self, expected: &str) {
         let mut output = String::new();
         while !output.contains(expected) {
-            let read = self.said.read_line(&mut output).expect("stderr is readable");
+            let read = self.stderr.read_line(&mut output).expect("stderr is readable");
             assert!(read > 0, "the command exited without printing {expected:?}: {output}");
         }
     }
 
-    fn is_waiting(&mut self) -> bool {
+    fn is_running(&mut self) -> bool {
         self.child.try_wait().expect("the child can be polled").is_none()
     }
 
     /// Waits for the command to exit, and returns its exit code and remaining stderr.
-    fn end(mut self) -> (Option<i32>, String) {
+    fn finish(mut self) -> (Option<i32>, String) {
         let mut rest = String::new();
-        self.said.read_to_string(&mut rest).expect("stderr is readable");
+        self.stderr.read_to_string(&mut rest).expect("stderr is readable");
         let status = self.child.wait().expect("the child can be waited for");
         (status.code(), rest)
     }
@@ -72,8 +72,8 @@ fn connections(fleet: &Fleet, number: usize) -> Option<u64> {
 }
 
 #[track_caller]
-fn wait_connections(fleet: &Fleet, number: usize, expected: u64) {
-    wait_for("connections are counted", PATIENCE, || {
+fn wait_for_connections(fleet: &Fleet, number: usize, expected: u64) {
+    wait_for("connections are counted", FLEET_TIMEOUT, || {
         match connections(fleet, number) {
             Some(count) if count == expected => Ok(()),
             other => Err(format!("{other:?}")),
@@ -83,12 +83,12 @@ fn wait_connections(fleet: &Fleet, number: usize, expected: u64) {
 
 /// Opens a client connection to node `number` and waits until the node counts it.
 fn connect(fleet: &Fleet, number: usize) -> TcpStream {
-    let target = fleet.node(number).traffic();
+    let target = fleet.node(number).traffic_address();
     let connected = fleet.outside().run(|| TcpStream::connect(target));
     let stream = connected.expect("HAProxy listens");
     wait_for(
         "the connection is counted",
-        PATIENCE,
+        FLEET_TIMEOUT,
         || match connections(fleet, number) {
             Some(1) => Ok(()),
             other => Err(format!("{other:?}")),
@@ -100,10 +100,10 @@ fn connect(fleet: &Fleet, number: usize) -> TcpStream {
 #[test]
 #[ignore = "needs root"]
 fn drain_waits_for_clients_until_its_timeout() {
-    let (fleet, _) = Fleet::serving();
+    let (fleet, _) = Fleet::start_serving();
     let number = fleet.follower();
     let id = fleet.node(number).id().to_owned();
-    wait_connections(&fleet, number, 0);
+    wait_for_connections(&fleet, number, 0);
     let connection = connect(&fleet, number);
 
     let started = Instant::now();
@@ -111,18 +111,18 @@ fn drain_waits_for_clients_until_its_timeout() {
         .client()
         .run(&["node", "drain", &id, "--wait", "2s", "-m", "kernel"]);
     let timed_out = timed_out.expect_code(4);
-    timed_out.expect_complaint(&[
+    timed_out.expect_stderr(&[
         "after 2s it is not safe to stop the node",
         "hafleet does not publish",
         "1 connection is left",
     ]);
-    assert!(started.elapsed() < PATIENCE, "{:?}", started.elapsed());
+    assert!(started.elapsed() < FLEET_TIMEOUT, "{:?}", started.elapsed());
 
-    let mut drain = Waiting::begin(&fleet, &[&id, "--wait", "60s"]);
-    drain.wait_said("1 connection is left");
-    assert!(drain.is_waiting());
+    let mut drain = DrainCommand::spawn(&fleet, &[&id, "--wait", "60s"]);
+    drain.wait_for_stderr("1 connection is left");
+    assert!(drain.is_running());
     drop(connection);
-    let (code, stderr) = drain.end();
+    let (code, stderr) = drain.finish();
     assert_eq!(code, Some(0), "{stderr}");
     assert!(stderr.contains("no connections are left"), "{stderr}");
 
@@ -143,14 +143,14 @@ fn drain_waits_for_clients_until_its_timeout() {
 #[test]
 #[ignore = "needs root"]
 fn unreachable_node_is_not_reported_safe_to_stop() {
-    let (fleet, _) = Fleet::serving();
+    let (fleet, _) = Fleet::start_serving();
     let number = fleet.follower();
     let id = fleet.node(number).id().to_owned();
     let leader = fleet.leader();
     fleet.kill_agent(number);
     let timed_out = fleet
-        .client_of(leader)
+        .client_for(leader)
         .run(&["node", "drain", &id, "--wait", "2s"]);
     let timed_out = timed_out.expect_code(4);
-    timed_out.expect_complaint(&["connections are not known"]);
+    timed_out.expect_stderr(&["connections are not known"]);
 }

@@ -2,50 +2,50 @@
 
 use std::time::{Duration, Instant};
 
-use hafleet_tests::aws::Fault;
-use hafleet_tests::elastic::Elastic;
-use hafleet_tests::fleet::PATIENCE;
-use hafleet_tests::{is_long, wait_until, while_it_lasts};
+use hafleet_tests::aws::AwsFault;
+use hafleet_tests::elastic_ip::ElasticIpFleet;
+use hafleet_tests::fleet::FLEET_TIMEOUT;
+use hafleet_tests::{is_long_run, wait_until, repeat_for};
 
 #[test]
 #[ignore = "needs root"]
 fn elastic_ip_fails_over_and_a_resumed_leader_does_not_move_it_back() {
-    let elastic = Elastic::start(1);
-    let (fleet, id) = (&elastic.fleet, &elastic.addresses[0]);
-    let all = fleet.numbers();
+    let elastic = ElasticIpFleet::start(1);
+    let (fleet, id) = (&elastic.fleet, &elastic.allocation_ids[0]);
+    let all = fleet.node_numbers();
     // A missing permission to disassociate the address is reported before a failover needs it.
     all.iter()
-        .for_each(|node| elastic.set(*node, Fault::ReleaseDenied));
-    fleet.apply_everywhere(1, &elastic.spec());
-    let first = elastic.wait_at(id, &all);
+        .for_each(|node| elastic.set_fault(*node, AwsFault::DisassociateDenied));
+    fleet.apply_and_wait(1, &elastic.spec());
+    let first = elastic.wait_held_by(id, &all);
     let missing = "the permission ec2:DisassociateAddress is missing";
     elastic.wait_problem(first, "elastic-ip-immovable", Some(missing));
     let health = fleet.client().run(&["check", "health"]).expect_code(1);
     assert!(health.stdout.contains(missing), "{health}");
-    all.iter().for_each(|node| elastic.set(*node, Fault::None));
+    all.iter().for_each(|node| elastic.set_fault(*node, AwsFault::None));
     elastic.wait_problem(first, "elastic-ip-immovable", None);
 
     // The leader disassociates the address from a drained node, and is suspended before it can associate it with
     // another.
     let leader = fleet.leader();
-    let others = fleet.but(&[leader]);
-    elastic.set(leader, Fault::AssociationsHeld);
-    let before = elastic.calls(leader, "AssociateAddress");
+    let others = fleet.all_except(&[leader]);
+    elastic.set_fault(leader, AwsFault::AssociationsHeld);
+    let before = elastic.call_count(leader, "AssociateAddress");
     let drained = fleet.node(first).id().to_owned();
     fleet
         .client()
         .run(&["node", "drain", &drained])
         .expect_code(0);
-    wait_until("the leader is between its two calls", PATIENCE, || {
-        elastic.holder(id).is_none() && elastic.calls(leader, "AssociateAddress") > before
+    wait_until("the leader is between its two calls", FLEET_TIMEOUT, || {
+        elastic.holder(id).is_none() && elastic.call_count(leader, "AssociateAddress") > before
     });
-    fleet.stop(leader);
+    fleet.suspend_agent(leader);
     let next = fleet.leader_among(&others);
-    let second = elastic.wait_at(id, &fleet.but(&[first, leader]));
-    fleet.go_on(leader);
-    elastic.set(leader, Fault::None);
+    let second = elastic.wait_held_by(id, &fleet.all_except(&[first, leader]));
+    fleet.resume_agent(leader);
+    elastic.set_fault(leader, AwsFault::None);
     let resumed = Instant::now();
-    while_it_lasts(resumed, Duration::from_secs(3), || {
+    repeat_for(resumed, Duration::from_secs(3), || {
         assert_eq!(
             elastic.holder(id),
             Some(second),
@@ -59,8 +59,8 @@ fn elastic_ip_fails_over_and_a_resumed_leader_does_not_move_it_back() {
         .run(&["node", "undrain", &drained])
         .expect_code(0);
     fleet.wait_formed();
-    fleet.cut_off(second);
-    elastic.wait_at(id, &fleet.but(&[second]));
+    fleet.isolate(second);
+    elastic.wait_held_by(id, &fleet.all_except(&[second]));
 }
 
 /// Takes about two minutes, so only `make test-long` runs it.
@@ -68,26 +68,26 @@ fn elastic_ip_fails_over_and_a_resumed_leader_does_not_move_it_back() {
 #[ignore = "needs root"]
 fn partitioned_leader_moves_no_elastic_ip_while_its_successor_renews_dns() {
     const LEASE: Duration = Duration::from_secs(20);
-    if !is_long() {
+    if !is_long_run() {
         return;
     }
-    let elastic = Elastic::start(1);
-    let (fleet, id) = (&elastic.fleet, &elastic.addresses[0]);
+    let elastic = ElasticIpFleet::start(1);
+    let (fleet, id) = (&elastic.fleet, &elastic.allocation_ids[0]);
     elastic.add_zone("example.com");
     let dns = "dns: {lease_ttl: 20s, records: [{zone: example.com, name: www.example.com}]}\n";
-    fleet.apply_everywhere(1, &(elastic.spec() + dns));
+    fleet.apply_and_wait(1, &(elastic.spec() + dns));
     let leader = fleet.leader();
-    let others = fleet.but(&[leader]);
+    let others = fleet.all_except(&[leader]);
     for verb in ["drain", "undrain"] {
         let command = ["node", verb, fleet.node(leader).id()];
         fleet.client().run(&command).expect_code(0);
-        elastic.wait_at(id, &others);
+        elastic.wait_held_by(id, &others);
     }
     // The address has been stable for longer than the lease when the partition begins.
-    while_it_lasts(Instant::now(), LEASE, || {});
+    repeat_for(Instant::now(), LEASE, || {});
 
-    fleet.cut(leader);
-    while_it_lasts(Instant::now(), 3 * LEASE, || {
+    fleet.partition(leader);
+    repeat_for(Instant::now(), 3 * LEASE, || {
         let holder = elastic.holder(id);
         assert!(holder.is_some_and(|holder| holder != leader), "{holder:?}");
     });

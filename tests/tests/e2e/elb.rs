@@ -6,30 +6,30 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 
 use hafleet_api::v1;
-use hafleet_tests::certificate::Certificate;
-use hafleet_tests::client::Finished;
-use hafleet_tests::elb::{self, Key};
-use hafleet_tests::fleet::PATIENCE;
-use hafleet_tests::listed::List;
-use hafleet_tests::machine::{python, repository};
+use hafleet_tests::certificate::TestCertificate;
+use hafleet_tests::client::CommandOutput;
+use hafleet_tests::elb::{self, AccessKeyPair};
+use hafleet_tests::fleet::FLEET_TIMEOUT;
+use hafleet_tests::server_list::ServerListFile;
+use hafleet_tests::host::{python, repository_root};
 use hafleet_tests::terminal::Terminal;
 use hafleet_tests::{Fleet, wait_for, wait_until};
 use serde_json::Value;
 
-fn started() -> Fleet {
-    Fleet::builder().settings(elb::listen).start()
+fn start_fleet() -> Fleet {
+    Fleet::builder().settings(elb::enable_listener).start()
 }
 
-fn aws(fleet: &Fleet, number: usize, key: &Key, arguments: &[&str]) -> Option<Finished> {
+fn aws(fleet: &Fleet, number: usize, key: &AccessKeyPair, arguments: &[&str]) -> Option<CommandOutput> {
     let mut command = Command::new(python()?.with_file_name("aws"));
     command.arg("elb").args(arguments);
-    Some(elb::call(fleet, number, key, command))
+    Some(elb::run_client(fleet, number, key, command))
 }
 
 #[test]
 #[ignore = "needs root"]
 fn unauthenticated_requests_cannot_flood_the_audit_log() {
-    let fleet = Fleet::builder().nodes(1).settings(elb::listen).start();
+    let fleet = Fleet::builder().nodes(1).settings(elb::enable_listener).start();
     fleet.apply(1, &fleet.spec("first"));
     let url = format!("https://{}:7442/?n=", fleet.node(1).address());
     let unknown = "aws:amz:eu-west-1:elasticloadbalancing --user AKIANOBODY:secret";
@@ -43,7 +43,7 @@ fn unauthenticated_requests_cannot_flood_the_audit_log() {
         let mut command = Command::new("curl");
         command.args(["-sk", "-w", " connects=%{num_connects}\n"]);
         command.args(arguments.split(' '));
-        let output = fleet.client().finish(command);
+        let output = fleet.client().run_command(command);
         // Each failed attempt needs a new connection, and connections are rate limited on every port.
         let parts: Vec<_> = output.stdout.split(" connects=").collect();
         let responses = parts.windows(2).filter(|pair| pair[0].contains(code));
@@ -61,22 +61,22 @@ fn unauthenticated_requests_cannot_flood_the_audit_log() {
 #[ignore = "needs root"]
 fn boto3_manages_load_balancers_that_serve_clients() {
     let Some(python) = python() else { return };
-    let fleet = started();
+    let fleet = start_fleet();
     let _server = fleet.start_servers([8101]);
-    let key = elb::key(&fleet, "deploy", "admin");
-    let viewer = elb::key(&fleet, "watch", "viewer");
-    let operator = elb::key(&fleet, "operate", "operator");
+    let key = elb::create_key(&fleet, "deploy", "admin");
+    let viewer = elb::create_key(&fleet, "watch", "viewer");
+    let operator = elb::create_key(&fleet, "operate", "operator");
     let directory = fleet.scratch().directory("www");
-    let certificate = Certificate::make(directory, "www.example.com", "ec:prime256v1");
+    let certificate = TestCertificate::generate(directory, "www.example.com", "ec:prime256v1");
     let mut command = Command::new(python);
     command
         .arg("-B")
-        .arg(repository().join("tests/python/test_elb.py"))
+        .arg(repository_root().join("tests/python/test_elb.py"))
         .env("INSTANCE", fleet.outside_address().to_string())
         .env(
             "NODES",
             fleet
-                .numbers()
+                .node_numbers()
                 .iter()
                 .map(|number| fleet.node(*number).address().to_string())
                 .collect::<Vec<_>>()
@@ -84,10 +84,10 @@ fn boto3_manages_load_balancers_that_serve_clients() {
         )
         .env("VIEWER", viewer.join(":"))
         .env("OPERATOR", operator.join(":"))
-        .env("LOGS", elb::logs(fleet.node(1).settings()))
-        .env("CERTIFICATE", certificate.file("cert.pem"))
-        .env("KEY", certificate.file("key.pem"));
-    let finished = elb::call(&fleet, 2, &key, command);
+        .env("LOGS", elb::access_log_dir(fleet.node(1).settings()))
+        .env("CERTIFICATE", certificate.path("cert.pem"))
+        .env("KEY", certificate.path("key.pem"));
+    let finished = elb::run_client(&fleet, 2, &key, command);
     finished.expect_code(0);
     let history = fleet.client().run(&["spec", "history"]).expect_code(0);
     assert!(
@@ -101,9 +101,9 @@ fn boto3_manages_load_balancers_that_serve_clients() {
 #[test]
 #[ignore = "needs root"]
 fn aws_cli_and_hafleet_cli_share_one_spec() {
-    let fleet = started();
+    let fleet = start_fleet();
     let _server = fleet.start_servers([8101]);
-    let key = elb::key(&fleet, "deploy", "admin");
+    let key = elb::create_key(&fleet, "deploy", "admin");
     let server = fleet.outside_address().to_string();
     let spec = "version: 1\nraw: |\n  frontend old\n    bind :8085 name http\n    timeout client 5s\n\
                 # kept\nload_balancers:\n  - name: people # theirs\n    listeners: [{port: 8081, instance_port: 8101}]\n";
@@ -174,8 +174,8 @@ fn aws_cli_and_hafleet_cli_share_one_spec() {
         rejected.stderr.contains("SignatureDoesNotMatch"),
         "{rejected}"
     );
-    let short_lived_key = elb::key_for(&fleet, "brief", "viewer", "2s");
-    wait_for("the key expires with its user's access", PATIENCE, || {
+    let short_lived_key = elb::create_key_valid_for(&fleet, "brief", "viewer", "2s");
+    wait_for("the key expires with its user's access", FLEET_TIMEOUT, || {
         let rejected = aws(&fleet, 1, &short_lived_key, &["describe-load-balancers"]).expect("the AWS CLI is installed");
         let expected = ["(ExpiredToken)", "hafleet elb key create"];
         let is_explained = expected.iter().all(|word| rejected.stderr.contains(word));
@@ -184,7 +184,7 @@ fn aws_cli_and_hafleet_cli_share_one_spec() {
     let client = fleet.client();
     let remove = ["elb", "key", "remove", &key[0]];
     let prompt = "are refused from then on";
-    assert_eq!(Terminal::answered(&client, &remove, prompt, "n\n"), Some(3));
+    assert_eq!(Terminal::run_with_confirmation(&client, &remove, prompt, "n\n"), Some(3));
     client.run(&remove).expect_code(0);
     let rejected = aws(&fleet, 1, &key, &["describe-load-balancers"]).expect("the AWS CLI is installed");
     assert!(rejected.stderr.contains("InvalidClientTokenId"), "{rejected}");
@@ -194,30 +194,30 @@ fn aws_cli_and_hafleet_cli_share_one_spec() {
 #[ignore = "needs root"]
 fn agent_ports_and_loopback_are_rejected_as_servers() {
     let fleet = Fleet::builder().settings(|settings| {
-        elb::listen(settings);
+        elb::enable_listener(settings);
         let http_config = "[http]\nlisten = \"127.0.0.1:6666\"\n";
-        settings.parts.push(http_config.to_owned());
+        settings.extra_sections.push(http_config.to_owned());
     });
     let fleet = fleet.start();
     let servers = fleet.start_servers([8101]);
-    let list = List::new(fleet.scratch());
+    let list = ServerListFile::new(fleet.scratch());
     let agent_port = "127.0.0.11:6666".parse().expect("an address");
     list.write([servers[0].address(), agent_port]);
     fleet.apply(1, &list.spec(&[]));
-    fleet.wait_served_from(&fleet.numbers(), &servers);
+    fleet.wait_routes_to(&fleet.node_numbers(), &servers);
     let is_rejected = |sources: &v1::ListSourcesResponse| {
         let mut skipped = sources.sources.iter().flat_map(|source| &source.left_out);
         let remedy = ": give that of an application";
         skipped.any(|item| item.what == "s6666" && item.why.ends_with(remedy))
     };
     fleet.wait_sources(2, "the rejected server is reported", is_rejected);
-    wait_for("the status reports it too", PATIENCE, || {
+    wait_for("the status reports it too", FLEET_TIMEOUT, || {
         let status = fleet.client().run(&["status"]).stdout;
         let is_reported = status.contains("s6666") && status.contains("127.0.0.11:6666");
         is_reported.then_some(()).ok_or(status)
     });
 
-    let key = elb::key(&fleet, "deploy", "admin");
+    let key = elb::create_key(&fleet, "deploy", "admin");
     let create = |name: &str, port: u16, instance_port: u16| {
         let listener =
             format!("Protocol=HTTP,LoadBalancerPort={port},InstancePort={instance_port}");
@@ -289,33 +289,33 @@ fn agent_ports_and_loopback_are_rejected_as_servers() {
     aws(&fleet, 3, &key, &wait)
         .expect("the AWS CLI is installed")
         .expect_code(0);
-    for number in fleet.numbers() {
-        fleet.assert_served_from(number, &servers);
+    for number in fleet.node_numbers() {
+        fleet.assert_routes_to(number, &servers);
     }
 }
 
 #[test]
 #[ignore = "needs root"]
 fn access_logs_are_private_and_complete_across_an_agent_restart() {
-    let fleet = Fleet::builder().nodes(1).settings(elb::listen).start();
+    let fleet = Fleet::builder().nodes(1).settings(elb::enable_listener).start();
     let _server = fleet.start_servers([8101]);
     let server = fleet.outside_address();
     let spec = format!(
         "version: 1\nload_balancers:\n  - name: shop\n    listeners: [{{port: 8080, instance_port: 8101}}]\n    \
          instances: [{server}]\n    attributes: {{access_log: {{enabled: true, bucket: logs}}}}\n"
     );
-    fleet.apply_everywhere(1, &spec);
+    fleet.apply_and_wait(1, &spec);
     let node = fleet.node(1);
     let request = |path: &str| {
         let url = format!("http://{}:8080/{path}", node.address());
         let mut curl = Command::new("curl");
         fleet.outside().output(curl.args(["-s", "-m", "5", &url]))
     };
-    let logs = elb::logs(node.settings());
+    let logs = elb::access_log_dir(node.settings());
     let wait_logged = |path: &str| {
         let line = format!(":8080/{path} HTTP/1.1");
-        wait_for("the request is in the log", PATIENCE, || {
-            let files = files_below(&logs);
+        wait_for("the request is in the log", FLEET_TIMEOUT, || {
+            let files = files_under(&logs);
             let text: String = files
                 .iter()
                 .filter_map(|file| fs::read_to_string(file).ok())
@@ -330,7 +330,7 @@ fn access_logs_are_private_and_complete_across_an_agent_restart() {
     wait_logged("before");
     // Wait for the checkpoint, because a restarted agent writes any lines after it again.
     let checkpoint = node.settings().home.join("data/access-logs");
-    wait_until("the log position is persisted", PATIENCE, || {
+    wait_until("the log position is persisted", FLEET_TIMEOUT, || {
         fs::metadata(&checkpoint).is_ok_and(|checkpoint| checkpoint.len() > 0)
     });
     fleet.kill_agent(1);
@@ -346,10 +346,10 @@ fn access_logs_are_private_and_complete_across_an_agent_restart() {
     }
 }
 
-fn files_below(directory: &Path) -> Vec<PathBuf> {
+fn files_under(directory: &Path) -> Vec<PathBuf> {
     let entries = fs::read_dir(directory).into_iter().flatten().flatten();
     let files = entries.flat_map(|entry| match entry.path() {
-        path if path.is_dir() => files_below(&path),
+        path if path.is_dir() => files_under(&path),
         path => vec![path],
     });
     files.collect()

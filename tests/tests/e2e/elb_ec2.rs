@@ -2,9 +2,9 @@
 
 use std::process::Command;
 
-use hafleet_tests::elb::{self, Key};
-use hafleet_tests::fleet::PATIENCE;
-use hafleet_tests::machine::{python, repository};
+use hafleet_tests::elb::{self, AccessKeyPair};
+use hafleet_tests::fleet::FLEET_TIMEOUT;
+use hafleet_tests::host::{python, repository_root};
 use hafleet_tests::{Fleet, wait_for};
 
 /// A spec that polls its sources every second.
@@ -14,16 +14,16 @@ const SPEC: &str = "version: 1\ndiscovery: {poll_interval: 1s}\n";
 #[ignore = "needs root"]
 fn waiters_track_instance_registration_and_removal() {
     let Some(python) = python() else { return };
-    let (fleet, cloud) = Fleet::builder().settings(elb::listen).start_beside_ec2();
+    let (fleet, cloud) = Fleet::builder().settings(elb::enable_listener).start_with_ec2();
     fleet.apply(1, SPEC);
-    let key = elb::key(&fleet, "deploy", "admin");
+    let key = elb::create_key(&fleet, "deploy", "admin");
     let mut command = Command::new(python);
     command
         .arg("-B")
-        .arg(repository().join("tests/python/test_elb_ec2.py"))
+        .arg(repository_root().join("tests/python/test_elb_ec2.py"))
         .env("CLOUD", cloud.endpoint())
         .env("NODE", fleet.node(1).address().to_string());
-    elb::call(&fleet, 2, &key, command).expect_code(0);
+    elb::run_client(&fleet, 2, &key, command).expect_code(0);
 }
 
 #[test]
@@ -32,22 +32,22 @@ fn registration_succeeds_during_an_ec2_outage_and_status_reports_it() {
     let Some(python) = python() else { return };
     let (fleet, cloud) = Fleet::builder()
         .nodes(1)
-        .settings(elb::listen)
-        .start_beside_ec2();
+        .settings(elb::enable_listener)
+        .start_with_ec2();
     let spec = "load_balancers: [{name: shop, listeners: [{port: 8080, instance_port: 80}]}]\n";
     fleet.apply(1, &format!("{SPEC}{spec}"));
-    let key = elb::key(&fleet, "deploy", "admin");
-    let register = |key: &Key, id: &str| {
+    let key = elb::create_key(&fleet, "deploy", "admin");
+    let register = |key: &AccessKeyPair, id: &str| {
         let mut aws = Command::new(python.with_file_name("aws"));
         aws.args(["elb", "register-instances-with-load-balancer"]);
         aws.args(["--load-balancer-name", "shop", "--instances", id]);
-        elb::call(&fleet, 1, key, aws)
+        elb::run_client(&fleet, 1, key, aws)
     };
     let rejected = register(&key, "i-00000000000000001");
     assert!(rejected.stderr.contains("(InvalidInstance)"), "{rejected}");
-    cloud.break_down();
+    cloud.start_outage();
     register(&key, "i-00000000000000002").expect_code(0);
-    wait_for("the status names the failing source", PATIENCE, || {
+    wait_for("the status names the failing source", FLEET_TIMEOUT, || {
         let status = fleet.client().run(&["status"]).stdout;
         let is_reported = status.contains("instance-id=i-00000000000000002");
         is_reported.then_some(()).ok_or(status)

@@ -5,50 +5,50 @@ use std::net::{Ipv4Addr, SocketAddr};
 use std::process::{Command, Stdio};
 use std::time::Duration;
 
-use hafleet_tests::aws::Gate;
-use hafleet_tests::backend::Backend;
-use hafleet_tests::load::{Load, Plan};
+use hafleet_tests::aws::FaultProxy;
+use hafleet_tests::backend::BackendServer;
+use hafleet_tests::load::{Load, LoadPlan};
 use hafleet_tests::network::Network;
-use hafleet_tests::request::{Fault, ask_from};
-use hafleet_tests::scratch::Scratch;
+use hafleet_tests::request::{RequestError, http_get_from};
+use hafleet_tests::scratch::ScratchDir;
 use hafleet_tests::{Namespace, wait_until};
 
-const ONE: Ipv4Addr = Ipv4Addr::new(10, 77, 0, 11);
-const OTHER: Ipv4Addr = Ipv4Addr::new(10, 77, 0, 12);
+const CLIENT_ADDRESS: Ipv4Addr = Ipv4Addr::new(10, 77, 0, 11);
+const SERVER_ADDRESS: Ipv4Addr = Ipv4Addr::new(10, 77, 0, 12);
 
-fn connected() -> (Namespace, Namespace, Network) {
+fn connected_namespaces() -> (Namespace, Namespace, Network) {
     let (client, server, network) = (
         Namespace::new("one"),
         Namespace::new("other"),
         Network::new(),
     );
-    network.attach(&client, ONE);
-    network.attach(&server, OTHER);
+    network.attach(&client, CLIENT_ADDRESS);
+    network.attach(&server, SERVER_ADDRESS);
     (client, server, network)
 }
 
 /// Sends one request, with a timeout that is long enough for a busy machine.
-fn ask_once(namespace: &Namespace, address: SocketAddr) -> Result<String, Fault> {
-    ask_from(namespace, address, Duration::from_secs(5)).map(|response| response.body)
+fn request(namespace: &Namespace, address: SocketAddr) -> Result<String, RequestError> {
+    http_get_from(namespace, address, Duration::from_secs(5)).map(|response| response.body)
 }
 
 /// Sends one request that is expected to time out, and waits only half a second.
-fn ask_in_vain(namespace: &Namespace, address: SocketAddr) -> Result<String, Fault> {
-    ask_from(namespace, address, Duration::from_millis(500)).map(|response| response.body)
+fn request_with_short_timeout(namespace: &Namespace, address: SocketAddr) -> Result<String, RequestError> {
+    http_get_from(namespace, address, Duration::from_millis(500)).map(|response| response.body)
 }
 
 #[test]
 #[ignore = "needs root"]
 fn partition_drops_packets_until_healed() {
-    let (client, server, network) = connected();
-    let backend = Backend::start(&server, (OTHER, 80).into(), "here");
-    assert_eq!(ask_once(&client, backend.address()).as_deref(), Ok("here"));
-    assert_eq!(ask_once(&client, (OTHER, 81).into()), Err(Fault::Refused));
+    let (client, server, network) = connected_namespaces();
+    let backend = BackendServer::start(&server, (SERVER_ADDRESS, 80).into(), "here");
+    assert_eq!(request(&client, backend.address()).as_deref(), Ok("here"));
+    assert_eq!(request(&client, (SERVER_ADDRESS, 81).into()), Err(RequestError::Refused));
 
-    network.cut(ONE, OTHER);
-    assert_eq!(ask_in_vain(&client, backend.address()), Err(Fault::TimedOut));
-    network.heal(ONE, OTHER);
-    assert_eq!(ask_once(&client, backend.address()).as_deref(), Ok("here"));
+    network.partition(CLIENT_ADDRESS, SERVER_ADDRESS);
+    assert_eq!(request_with_short_timeout(&client, backend.address()), Err(RequestError::TimedOut));
+    network.heal(CLIENT_ADDRESS, SERVER_ADDRESS);
+    assert_eq!(request(&client, backend.address()).as_deref(), Ok("here"));
 }
 
 #[test]
@@ -57,7 +57,7 @@ fn gate_can_be_dropped_after_its_namespace() {
     let namespace = Namespace::new("one");
     let gate = namespace.run(|| {
         let upstream = (Ipv4Addr::LOCALHOST, 9).into();
-        Gate::before(upstream)
+        FaultProxy::start(upstream)
     });
     drop(namespace);
     let (sender, receiver) = std::sync::mpsc::channel();
@@ -72,10 +72,10 @@ fn gate_can_be_dropped_after_its_namespace() {
 #[test]
 #[ignore = "needs root"]
 fn load_keeps_its_rate_and_counts_failures_by_kind() {
-    let (client, server, _network) = connected();
-    let backend = Backend::start(&server, (OTHER, 80).into(), "here");
-    let targets = vec![backend.address(), (OTHER, 81).into()];
-    let load = Load::start(&client, Plan { targets, rate: 400 });
+    let (client, server, _network) = connected_namespaces();
+    let backend = BackendServer::start(&server, (SERVER_ADDRESS, 80).into(), "here");
+    let targets = vec![backend.address(), (SERVER_ADDRESS, 81).into()];
+    let load = Load::start(&client, LoadPlan { targets, rate: 400 });
     let started = std::time::Instant::now();
     wait_until("a second passes", Duration::from_secs(5), || {
         started.elapsed() > Duration::from_secs(1)
@@ -83,8 +83,8 @@ fn load_keeps_its_rate_and_counts_failures_by_kind() {
     let outcome = load.stop();
     assert!((350..=800).contains(&outcome.sent), "{outcome}");
     assert_eq!(
-        outcome.faults.keys().collect::<Vec<_>>(),
-        [&Fault::Refused],
+        outcome.errors.keys().collect::<Vec<_>>(),
+        [&RequestError::Refused],
         "{outcome}"
     );
     assert!(
@@ -101,19 +101,19 @@ fn load_keeps_its_rate_and_counts_failures_by_kind() {
 #[test]
 #[ignore = "needs root"]
 fn standalone_haproxy_forwards_requests() {
-    let (client, server, _network) = connected();
-    let backend = Backend::start(&client, (ONE, 80).into(), "here");
-    let scratch = Scratch::new();
+    let (client, server, _network) = connected_namespaces();
+    let backend = BackendServer::start(&client, (CLIENT_ADDRESS, 80).into(), "here");
+    let scratch = ScratchDir::new();
     let configuration = format!(
         "defaults\n mode http\n timeout connect 5s\n timeout client 5s\n timeout server 5s\n\
-         listen all\n bind {OTHER}:8080\n server s {}\n",
+         listen all\n bind {SERVER_ADDRESS}:8080\n server s {}\n",
         backend.address()
     );
     let file = scratch.file("haproxy.cfg", &configuration);
     let mut command = Command::new("haproxy");
     server.output(command.arg("-D").arg("-f").arg(file).stderr(Stdio::null()));
     wait_until("HAProxy responds", Duration::from_secs(5), || {
-        ask_once(&client, (OTHER, 8080).into()).as_deref() == Ok("here")
+        request(&client, (SERVER_ADDRESS, 8080).into()).as_deref() == Ok("here")
     });
     assert_eq!(server.processes().len(), 1);
 }
@@ -123,8 +123,8 @@ fn standalone_haproxy_forwards_requests() {
 fn resources_are_cleaned_up_after_a_panic() {
     let (mut names, mut processes, mut path) = (Vec::new(), Vec::new(), None);
     let outcome = std::panic::catch_unwind(std::panic::AssertUnwindSafe(|| {
-        let (client, server, _network) = connected();
-        let scratch = Scratch::new();
+        let (client, server, _network) = connected_namespaces();
+        let scratch = ScratchDir::new();
         client.output(Command::new("sh").args(["-c", "sleep 1000 >/dev/null 2>&1 &"]));
         names = vec![client.name().to_owned(), server.name().to_owned()];
         wait_until("a process starts", Duration::from_secs(5), || {

@@ -8,33 +8,33 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 
 use hafleet_api::v1;
-use hafleet_tests::fleet::PATIENCE;
-use hafleet_tests::machine::{python, repository};
-use hafleet_tests::spec::MARKER;
+use hafleet_tests::fleet::FLEET_TIMEOUT;
+use hafleet_tests::host::{python, repository_root};
+use hafleet_tests::spec::MARKER_HEADER;
 use hafleet_tests::terminal::Terminal;
-use hafleet_tests::{Client, Fleet, wait_for};
+use hafleet_tests::{CliClient, Fleet, wait_for};
 use serde_json::Value;
 
-const LOCAL: &str = "http://127.0.0.1:6666";
+const LOCAL_URL: &str = "http://127.0.0.1:6666";
 const TOKEN: &str = "a-token-that-is-long-enough-for-this";
 
 /// Starts a fleet with `section` appended to `[lb_agent]` in the agent configuration. `{pki}` stands for the
 /// certificate directory and `{address}` for the node's address.
-fn listening(nodes: u8, section: &'static str) -> Fleet {
+fn start_fleet(nodes: u8, section: &'static str) -> Fleet {
     let builder = Fleet::builder().nodes(nodes).settings(move |settings| {
-        let pki = settings.identity.parent().expect("a directory").display();
+        let pki = settings.identity_dir.parent().expect("a directory").display();
         let section = section.replace("{pki}", &pki.to_string());
         let address = settings.address.to_string();
         let section = section.replace("{address}", &address);
-        settings.parts = vec![format!("[lb_agent]\ndefault_backend = \"app\"\n{section}")];
+        settings.extra_sections = vec![format!("[lb_agent]\ndefault_backend = \"app\"\n{section}")];
     });
     let fleet = builder.prepare();
-    fleet.authority().person("vic", "viewer");
-    let token = fleet.authority().directory().with_file_name("token");
+    fleet.ca().issue_user("vic", "viewer");
+    let token = fleet.ca().directory().with_file_name("token");
     fs::write(&token, TOKEN).expect("a token");
     fs::set_permissions(&token, fs::Permissions::from_mode(0o600)).expect("the permissions are set");
     fleet
-        .numbers()
+        .node_numbers()
         .into_iter()
         .for_each(|number| fleet.node(number).start_agent());
     fleet.wait_formed();
@@ -42,35 +42,35 @@ fn listening(nodes: u8, section: &'static str) -> Fleet {
 }
 
 /// Returns a haproxy.cfg for node `number` that adds `marker` to its responses.
-fn configuration(fleet: &Fleet, number: usize, marker: &str, port: u16) -> String {
+fn node_config(fleet: &Fleet, number: usize, marker: &str, port: u16) -> String {
     let (node_address, server_address) = (fleet.node(number).address(), fleet.outside_address());
     format!(
         "defaults\n    mode http\n    timeout connect 5s\n    timeout client 30s\n    timeout server 30s\n\
-         frontend web\n    bind {node_address}:8080\n    default_backend app\n    http-response set-header {MARKER} {marker}\n\
+         frontend web\n    bind {node_address}:8080\n    default_backend app\n    http-response set-header {MARKER_HEADER} {marker}\n\
          backend app\n    server i-1 {server_address}:{port} check inter 200ms\n    server web2 {server_address}:8002\n"
     )
 }
 
 /// Like [`node_config`], but binds all addresses, so that it works on every node.
-fn common(fleet: &Fleet, marker: &str, port: u16) -> String {
+fn fleet_config(fleet: &Fleet, marker: &str, port: u16) -> String {
     let node_address = fleet.node(1).address().to_string();
-    configuration(fleet, 1, marker, port).replace(&node_address, "*")
+    node_config(fleet, 1, marker, port).replace(&node_address, "*")
 }
 
 /// Runs curl on node `number`, and returns the HTTP status and the JSON body.
 fn curl(fleet: &Fleet, number: usize, arguments: &[&str]) -> (u16, Value) {
-    asked(fleet, number, Command::new("curl"), arguments)
+    curl_with(fleet, number, Command::new("curl"), arguments)
 }
 
 /// Like [`curl`], but with a `command` that is curl or a wrapper around it.
-fn asked(fleet: &Fleet, number: usize, mut command: Command, arguments: &[&str]) -> (u16, Value) {
-    let client = Client {
+fn curl_with(fleet: &Fleet, number: usize, mut command: Command, arguments: &[&str]) -> (u16, Value) {
+    let client = CliClient {
         namespace: Some(fleet.node(number).namespace()),
         ..fleet.client()
     };
     command.args(["-sS", "--max-time", "60", "-w", "\n%{http_code}"]);
     command.args(arguments);
-    let finished = client.finish(command).expect_code(0);
+    let finished = client.run_command(command).expect_code(0);
     let (body, status) = finished
         .stdout
         .trim_end()
@@ -112,7 +112,7 @@ fn error_of(response: &(u16, Value)) -> &str {
 }
 
 /// Returns the node-local configuration of node `number`, as reported by node `observer`.
-fn own_of(fleet: &Fleet, number: usize, observer: usize) -> Option<v1::OwnConfiguration> {
+fn local_config_of(fleet: &Fleet, number: usize, observer: usize) -> Option<v1::OwnConfiguration> {
     let status = fleet.status_of(observer).expect("a status");
     let id = fleet.node(number).id();
     let node = status.nodes.into_iter().find(|node| node.id == id);
@@ -134,13 +134,13 @@ fn python_requests_client_works_unchanged() {
     };
     let section = "default_backend = \"scaling_nodes\"\ncertificate = \"{pki}/ada/cert.pem\"";
     let fleet = Fleet::builder().settings(move |settings| {
-        let pki = settings.identity.parent().expect("a directory").display();
+        let pki = settings.identity_dir.parent().expect("a directory").display();
         let section = section.replace("{pki}", &pki.to_string());
-        settings.parts = vec![format!("[lb_agent]\n{section}")];
+        settings.extra_sections = vec![format!("[lb_agent]\n{section}")];
     });
     let fleet = fleet.start();
     let number = fleet.follower();
-    let client = Client {
+    let client = CliClient {
         namespace: Some(fleet.node(number).namespace()),
         ..fleet.client()
     };
@@ -148,11 +148,11 @@ fn python_requests_client_works_unchanged() {
     let mut command = Command::new(&python);
     command
         .arg("-B")
-        .arg(repository().join("tests/python/test_lb_agent.py"));
+        .arg(repository_root().join("tests/python/test_lb_agent.py"));
     command
         .env("PORT", "8080")
         .env("SERVERS", format!("{servers}:8001,{servers}:8002"));
-    let finished = client.finish(command).expect_code(0);
+    let finished = client.run_command(command).expect_code(0);
     assert!(finished.stderr.contains("Ran 5 tests"), "{finished}");
     let spec = fleet
         .status_of(number)
@@ -171,15 +171,15 @@ fn python_requests_client_works_unchanged() {
 #[test]
 #[ignore = "needs root"]
 fn posted_config_becomes_the_spec_unless_invalid() {
-    let fleet = listening(
+    let fleet = start_fleet(
         3,
         "certificate = \"{pki}/ada/cert.pem\"\nonly_prefix = \"i-\"",
     );
     let number = fleet.follower();
-    let first = common(&fleet, "first", 8001);
+    let first = fleet_config(&fleet, "first", 8001);
     assert_eq!(post(&fleet, number, &first, &[]), up_to_date());
     fleet.wait_served("first");
-    let revision = fleet.current(number);
+    let revision = fleet.spec_revision(number);
 
     let invalid = post(
         &fleet,
@@ -202,20 +202,20 @@ fn posted_config_becomes_the_spec_unless_invalid() {
         empty.0 == 400 && error_of(&empty).contains("empty"),
         "{empty:?}"
     );
-    assert_eq!(fleet.current(number), revision);
+    assert_eq!(fleet.spec_revision(number), revision);
 
     let padding = "# nothing, over and over again\n".repeat(5 * 1024 * 1024 / 31);
-    let large = format!("{padding}{}", common(&fleet, "large", 8001));
+    let large = format!("{padding}{}", fleet_config(&fleet, "large", 8001));
     let chunked = ["-H", "Transfer-Encoding: chunked"];
     assert_eq!(post(&fleet, number, &large, &chunked), up_to_date());
     fleet.wait_served("large");
 
-    let (status, body) = curl(&fleet, number, &["-X", "PUT", &format!("{LOCAL}/reload")]);
+    let (status, body) = curl(&fleet, number, &["-X", "PUT", &format!("{LOCAL_URL}/reload")]);
     assert_eq!(status, 405, "{body}");
-    let (status, body) = curl(&fleet, number, &[&format!("{LOCAL}/stats")]);
+    let (status, body) = curl(&fleet, number, &[&format!("{LOCAL_URL}/stats")]);
     assert_eq!(status, 404, "{body}");
     let audit = fleet
-        .client_of(number)
+        .client_for(number)
         .run(&["audit", "--output", "json"])
         .expect_code(0);
     assert!(audit.stdout.contains("POST /reloadHaproxy"), "{audit}");
@@ -224,17 +224,17 @@ fn posted_config_becomes_the_spec_unless_invalid() {
 #[test]
 #[ignore = "needs root"]
 fn fleet_scope_needs_a_response_from_every_node() {
-    let fleet = listening(3, "certificate = \"{pki}/ada/cert.pem\"");
+    let fleet = start_fleet(3, "certificate = \"{pki}/ada/cert.pem\"");
     assert_eq!(
-        post(&fleet, 1, &common(&fleet, "first", 8001), &[]),
+        post(&fleet, 1, &fleet_config(&fleet, "first", 8001), &[]),
         up_to_date()
     );
     let (node_url, fleet_url) = (
-        format!("{LOCAL}/getBackends"),
-        format!("{LOCAL}/getBackends?scope=fleet"),
+        format!("{LOCAL_URL}/getBackends"),
+        format!("{LOCAL_URL}/getBackends?scope=fleet"),
     );
     let wait_state = |url: &str, server: &str, prefix: &str| {
-        wait_for("the server has the expected state", PATIENCE, || {
+        wait_for("the server has the expected state", FLEET_TIMEOUT, || {
             let response = curl(&fleet, 1, &[url]);
             match state_of(&response, server).starts_with(prefix) {
                 true => Ok(()),
@@ -249,7 +249,7 @@ fn fleet_scope_needs_a_response_from_every_node() {
     // A server that only node 2 cannot reach is reported as down in the fleet scope.
     fleet
         .network()
-        .cut(fleet.node(2).address(), fleet.outside_address());
+        .partition(fleet.node(2).address(), fleet.outside_address());
     wait_state(&fleet_url, "i-1", "DOWN: n2: ");
     wait_state(&node_url, "i-1", "UP: ");
     fleet
@@ -260,8 +260,8 @@ fn fleet_scope_needs_a_response_from_every_node() {
     let drained = fleet.client().run(&["server", "drain", "app/i-1"]);
     drained.expect_code(0);
     wait_state(&fleet_url, "i-1", "DRAIN");
-    fleet.stop(3);
-    let unavailable = wait_for("the fleet scope reports the missing node", PATIENCE, || {
+    fleet.suspend_agent(3);
+    let unavailable = wait_for("the fleet scope reports the missing node", FLEET_TIMEOUT, || {
         let response = curl(&fleet, 1, &[&fleet_url]);
         if response.0 == 503 {
             Ok(response)
@@ -271,7 +271,7 @@ fn fleet_scope_needs_a_response_from_every_node() {
     });
     assert!(error_of(&unavailable).contains("n3: "), "{unavailable:?}");
     assert_eq!(curl(&fleet, 1, &[&node_url]).0, 200);
-    fleet.go_on(3);
+    fleet.resume_agent(3);
 }
 
 #[test]
@@ -279,11 +279,11 @@ fn fleet_scope_needs_a_response_from_every_node() {
 fn public_listener_requires_a_token_or_certificate() {
     let section = "listen = \"{address}:6666\"\ntls = true\ntokens = [\n\
                 { file = \"{pki}/token\", certificate = \"{pki}/ada/cert.pem\" },\n]";
-    let fleet = listening(1, section);
-    let pki = fleet.authority().directory();
+    let fleet = start_fleet(1, section);
+    let pki = fleet.ca().directory();
     let pki = |file: &str| pki.with_file_name(file).display().to_string();
     let url = format!("https://{}:6666/reload", fleet.node(1).address());
-    let first = common(&fleet, "first", 8001);
+    let first = fleet_config(&fleet, "first", 8001);
     let tls_args = ["--cacert", &pki("n1/ca.pem"), &url].map(str::to_owned);
     let send = |config: &str, extra_args: &[&str]| {
         let mut arguments: Vec<_> = tls_args.iter().map(String::as_str).collect();
@@ -305,7 +305,7 @@ fn public_listener_requires_a_token_or_certificate() {
         denied.0 == 403 && error_of(&denied).contains("the role admin"),
         "{denied:?}"
     );
-    assert_eq!(fleet.current(1), "", "nothing was changed");
+    assert_eq!(fleet.spec_revision(1), "", "nothing was changed");
 
     let token = format!("Authorization: Bearer {TOKEN}");
     assert_eq!(send(&first, &["-H", &token]), up_to_date());
@@ -314,45 +314,45 @@ fn public_listener_requires_a_token_or_certificate() {
     assert_eq!(send(&lua, &["-H", &token]), up_to_date());
     fleet.wait_served("lua");
     assert!(marker.exists(), "a token holder may load Lua code");
-    let second = common(&fleet, "second", 8001);
+    let second = fleet_config(&fleet, "second", 8001);
     let admin = ["--cert", &pki("ada/cert.pem"), "--key", &pki("ada/key.pem")];
     assert_eq!(send(&second, &admin), up_to_date());
     fleet.wait_served("second");
 
     let insecure = fleet.node(1).settings().clone();
     let mut insecure = insecure;
-    insecure.parts = vec![format!(
+    insecure.extra_sections = vec![format!(
         "[lb_agent]\ndefault_backend = \"app\"\nlisten = \"{}:6666\"",
         insecure.address
     )];
     insecure.home = fleet.scratch().directory("bare");
-    insecure.write();
-    let client = fleet.client_of(1);
+    insecure.write_config();
+    let client = fleet.client_for(1);
     let mut start = insecure.command();
     start.arg("--check");
     client
-        .finish(start)
-        .expect_refusal(2, &["is not loopback", "lb_agent.tls = true"]);
-    let finished = client.finish(insecure.command()).expect_code(2);
+        .run_command(start)
+        .expect_failure(2, &["is not loopback", "lb_agent.tls = true"]);
+    let finished = client.run_command(insecure.command()).expect_code(2);
     assert!(finished.stderr.contains("is not loopback"), "{finished}");
 }
 
 #[test]
 #[ignore = "needs root"]
 fn node_keeps_its_local_config_until_follow_fleet() {
-    let fleet = listening(3, "scope = \"node\"");
-    let config = configuration(&fleet, 2, "own", 8001);
+    let fleet = start_fleet(3, "scope = \"node\"");
+    let config = node_config(&fleet, 2, "own", 8001);
     assert_eq!(post(&fleet, 2, &config, &[]), up_to_date());
     fleet.wait_served_by(&[2], "own");
-    let reported = wait_for("another node learns of the local configuration", PATIENCE, || {
-        own_of(&fleet, 2, 1).ok_or("not reported yet")
+    let reported = wait_for("another node learns of the local configuration", FLEET_TIMEOUT, || {
+        local_config_of(&fleet, 2, 1).ok_or("not reported yet")
     });
     assert_eq!(reported.author, "node n2");
 
     // All other nodes apply the fleet's spec.
     let spec = fleet.spec("fleet");
     let applied = fleet
-        .client_of(1)
+        .client_for(1)
         .apply(&spec, &["--wait=60s"])
         .expect_code(0);
     assert!(
@@ -363,13 +363,13 @@ fn node_keeps_its_local_config_until_follow_fleet() {
     );
     fleet.wait_served_by(&[1, 3], "fleet");
     fleet.wait_served_by(&[2], "own");
-    let plan = fleet.client_of(1).run(&[
+    let plan = fleet.client_for(1).run(&[
         "plan",
-        path(&fleet.scratch().file("s.yaml", &fleet.spec("x"))),
+        path_str(&fleet.scratch().file("s.yaml", &fleet.spec("x"))),
     ]);
     assert!(plan.stdout.contains("a configuration of its own"), "{plan}");
     let check = fleet
-        .client_of(1)
+        .client_for(1)
         .run(&["check", "converged"])
         .expect_code(2);
     assert!(
@@ -390,51 +390,51 @@ fn node_keeps_its_local_config_until_follow_fleet() {
     );
     fleet.wait_served_by(&[2], "own");
 
-    fleet.restart(2);
+    fleet.restart_agent(2);
     fleet.wait_formed();
     fleet.wait_served_by(&[2], "own");
-    assert_eq!(own_of(&fleet, 2, 2).map(|config| config.since), Some(reported.since));
-    let nodes = fleet.client_of(1).run(&["nodes"]).expect_code(0);
+    assert_eq!(local_config_of(&fleet, 2, 2).map(|config| config.since), Some(reported.since));
+    let nodes = fleet.client_for(1).run(&["nodes"]).expect_code(0);
     let expected = "n2: runs a configuration of its own, set by node n2";
     assert!(nodes.stdout.contains(expected), "{nodes}");
 
     let follow = ["node", "follow-fleet", "n2"];
     let warning = "n2 loses a configuration of its own";
-    let exit_code = Terminal::answered(&fleet.client_of(1), &follow, warning, "n\n");
+    let exit_code = Terminal::run_with_confirmation(&fleet.client_for(1), &follow, warning, "n\n");
     assert_eq!(exit_code, Some(3));
-    fleet.client_of(1).run(&follow).expect_code(0);
+    fleet.client_for(1).run(&follow).expect_code(0);
     // The change is visible immediately, so the next `apply --wait` also waits for this node.
-    assert_eq!(own_of(&fleet, 2, 1), None);
+    assert_eq!(local_config_of(&fleet, 2, 1), None);
     fleet.wait_served_by(&[2], "fleet");
-    fleet.wait_converged(&fleet.current(1));
-    assert_eq!(own_of(&fleet, 2, 2), None);
-    fleet.restart(2);
+    fleet.wait_converged(&fleet.spec_revision(1));
+    assert_eq!(local_config_of(&fleet, 2, 2), None);
+    fleet.restart_agent(2);
     fleet.wait_served_by(&[2], "fleet");
 }
 
 /// Posts `config` to node 1 as the local user `uid`.
 fn post_as(fleet: &Fleet, uid: u32, config: &str) -> (u16, Value) {
-    let url = format!("{LOCAL}/reload");
-    as_user(fleet, uid, &["--data-binary", config, &url])
+    let url = format!("{LOCAL_URL}/reload");
+    curl_as(fleet, uid, &["--data-binary", config, &url])
 }
 
 /// Runs curl on node 1 as the user `uid`.
-fn as_user(fleet: &Fleet, uid: u32, arguments: &[&str]) -> (u16, Value) {
+fn curl_as(fleet: &Fleet, uid: u32, arguments: &[&str]) -> (u16, Value) {
     let id = uid.to_string();
     let mut command = Command::new("setpriv");
     command.args(["--reuid", &id, "--regid", &id, "--clear-groups", "curl"]);
-    asked(fleet, 1, command, arguments)
+    curl_with(fleet, 1, command, arguments)
 }
 
 #[test]
 #[ignore = "needs root"]
 fn only_root_and_listed_local_users_may_write() {
     // On Debian, `daemon` has UID 1 and `bin` has UID 2.
-    let fleet = listening(
+    let fleet = start_fleet(
         1,
         "scope = \"node\"\nusers = [\"daemon\", \"no-such-user\"]",
     );
-    let config_with = |marker: &str| configuration(&fleet, 1, marker, 8001);
+    let config_with = |marker: &str| node_config(&fleet, 1, marker, 8001);
     assert_eq!(post_as(&fleet, 0, &config_with("root")), up_to_date());
     fleet.wait_served("root");
     assert_eq!(post_as(&fleet, 1, &config_with("daemon")), up_to_date());
@@ -449,14 +449,14 @@ fn only_root_and_listed_local_users_may_write() {
             assert!(error_of(&rejected).contains(expected), "{expected}: {rejected:?}");
         }
         assert_eq!(
-            as_user(&fleet, uid, &[&format!("{LOCAL}/getBackends")]).0,
+            curl_as(&fleet, uid, &[&format!("{LOCAL_URL}/getBackends")]).0,
             200
         );
     }
 
     // The kernel attributes a socket to root if its owner closes it before the agent inspects it. The agent might never
     // process a complete request on such a socket, but it does process one whose body is truncated.
-    fleet.stop(1);
+    fleet.suspend_agent(1);
     let config = config_with("closed");
     let request = format!(
         "POST /reload HTTP/1.1\r\nHost: localhost\r\nContent-Length: {}\r\n\r\n{config}",
@@ -466,8 +466,8 @@ fn only_root_and_listed_local_users_may_write() {
         let mut stream = TcpStream::connect("127.0.0.1:6666").expect("the kernel accepts the connection");
         stream.write_all(request.as_bytes()).expect("the request is sent");
     });
-    fleet.go_on(1);
-    let audit = wait_for("the audit log records the rejection", PATIENCE, || {
+    fleet.resume_agent(1);
+    let audit = wait_for("the audit log records the rejection", FLEET_TIMEOUT, || {
         let audit = fleet.client().run(&["audit", "--output", "json"]);
         match audit.stdout.contains("which user calls cannot be told") {
             true => Ok(audit),
@@ -494,12 +494,12 @@ fn only_root_and_listed_local_users_may_write() {
 #[test]
 #[ignore = "needs root"]
 fn writes_proxied_by_haproxy_are_rejected() {
-    let fleet = listening(1, "scope = \"node\"");
+    let fleet = start_fleet(1, "scope = \"node\"");
     let address = fleet.node(1).address();
     // HAProxy keeps running as root, so the kernel reports root as the caller.
     let proxy_config = format!(
         "global\n    user root\n{}listen open\n    bind {address}:8081\n    server agent 127.0.0.1:6666\n",
-        configuration(&fleet, 1, "first", 8001)
+        node_config(&fleet, 1, "first", 8001)
     );
     assert_eq!(post(&fleet, 1, &proxy_config, &[]), up_to_date());
     fleet.wait_served("first");
@@ -507,9 +507,9 @@ fn writes_proxied_by_haproxy_are_rejected() {
         let url = format!("http://{address}:8081{path}");
         let mut arguments = vec!["-H", "Host: 127.0.0.1:6666", &url];
         arguments.extend(extra_args);
-        asked(&fleet, 1, Command::new("curl"), &arguments)
+        curl_with(&fleet, 1, Command::new("curl"), &arguments)
     };
-    let second = configuration(&fleet, 1, "second", 8001);
+    let second = node_config(&fleet, 1, "second", 8001);
     let rejected = via_haproxy("/reload", &["--data-binary", &second]);
     assert!(
         rejected.0 == 403 && error_of(&rejected).contains("comes through HAProxy"),
@@ -521,6 +521,6 @@ fn writes_proxied_by_haproxy_are_rejected() {
     fleet.wait_served("second");
 }
 
-fn path(file: &Path) -> &str {
+fn path_str(file: &Path) -> &str {
     file.to_str().expect("a UTF-8 path")
 }

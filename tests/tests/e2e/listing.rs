@@ -8,7 +8,7 @@ use serde_json::Value;
 #[test]
 #[ignore = "needs root"]
 fn every_noun_is_listed_as_text_and_json() {
-    let (fleet, _) = Fleet::serving();
+    let (fleet, _) = Fleet::start_serving();
     let client = fleet.client();
     for noun in [
         "node",
@@ -35,7 +35,7 @@ fn every_noun_is_listed_as_text_and_json() {
 #[test]
 #[ignore = "needs root"]
 fn backend_list_counts_a_drained_server_as_not_up() {
-    let (fleet, _) = Fleet::serving();
+    let (fleet, _) = Fleet::start_serving();
     let client = fleet.client();
     let wait_until_not_up = |expected: u64| {
         wait_for("all load balancers agree", Duration::from_secs(20), || {
@@ -68,7 +68,7 @@ fn backend_list_counts_a_drained_server_as_not_up() {
 #[test]
 #[ignore = "needs root"]
 fn plan_starts_with_a_summary_and_groups_nodes() {
-    let (fleet, revision) = Fleet::serving();
+    let (fleet, revision) = Fleet::start_serving();
     for (marker, relation, action) in [
         ("first", "is identical to", "unchanged"),
         ("second", "differs from", "to reload"),

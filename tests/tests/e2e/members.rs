@@ -5,12 +5,12 @@ use std::process::Command;
 use std::time::Duration;
 
 use hafleet_api::v1::{self, node_status::Liveness};
-use hafleet_tests::aws::{Cloud, InstanceMetadata};
-use hafleet_tests::fleet::{PATIENCE, written};
-use hafleet_tests::machine::hafleet;
+use hafleet_tests::aws::{MockAws, InstanceMetadata};
+use hafleet_tests::fleet::{FLEET_TIMEOUT, committed_revision};
+use hafleet_tests::host::hafleet_binary;
 use hafleet_tests::{Fleet, wait_for, wait_until};
 
-fn id(fleet: &Fleet, number: usize) -> String {
+fn node_id(fleet: &Fleet, number: usize) -> String {
     fleet.node(number).id().to_owned()
 }
 
@@ -22,7 +22,7 @@ fn wait_status(
     description: &str,
     condition: impl Fn(&v1::FleetStatus) -> bool,
 ) -> v1::FleetStatus {
-    wait_for(description, PATIENCE, || {
+    wait_for(description, FLEET_TIMEOUT, || {
         let status = fleet.status_of(number)?;
         match condition(&status) {
             true => Ok(status),
@@ -31,11 +31,11 @@ fn wait_status(
     })
 }
 
-fn names(status: &v1::FleetStatus) -> Vec<&str> {
+fn node_ids(status: &v1::FleetStatus) -> Vec<&str> {
     status.nodes.iter().map(|node| node.id.as_str()).collect()
 }
 
-fn reason<'a>(status: &'a v1::FleetStatus, id: &str) -> Option<&'a str> {
+fn removal_reason<'a>(status: &'a v1::FleetStatus, id: &str) -> Option<&'a str> {
     let mut removed = status.removed.iter();
     removed
         .find(|removed| removed.node_id == id)
@@ -43,11 +43,11 @@ fn reason<'a>(status: &'a v1::FleetStatus, id: &str) -> Option<&'a str> {
 }
 
 /// Waits until the agent of node `number` exits, and returns its exit code.
-fn wait_ended(fleet: &Fleet, number: usize) -> Option<i32> {
-    wait_for("the agent exits", PATIENCE, || {
+fn wait_exit_code(fleet: &Fleet, number: usize) -> Option<i32> {
+    wait_for("the agent exits", FLEET_TIMEOUT, || {
         let exit_status = fleet
             .node(number)
-            .with_agent(hafleet_tests::agent::Agent::ended);
+            .with_agent(hafleet_tests::agent::Agent::exit_status);
         exit_status
             .map(|status| status.code())
             .ok_or_else(|| fleet.node(number).log_tail(20))
@@ -57,10 +57,10 @@ fn wait_ended(fleet: &Fleet, number: usize) -> Option<i32> {
 #[test]
 #[ignore = "needs root"]
 fn leader_leaves_the_quorum_and_rejoins_on_restart() {
-    let (fleet, _) = Fleet::serving();
+    let (fleet, _) = Fleet::start_serving();
     let leaving_node = fleet.leader();
-    let name = id(&fleet, leaving_node);
-    let others = fleet.but(&[leaving_node]);
+    let name = node_id(&fleet, leaving_node);
+    let others = fleet.all_except(&[leaving_node]);
     let generation = wait_status(&fleet, leaving_node, "the node responds", |_| true)
         .nodes
         .iter()
@@ -68,7 +68,7 @@ fn leader_leaves_the_quorum_and_rejoins_on_restart() {
         .map(|node| node.generation);
 
     // The command is sent to another node, which forwards it.
-    let client = fleet.client_of(others[0]);
+    let client = fleet.client_for(others[0]);
     let args = [
         "node",
         "leave",
@@ -81,15 +81,15 @@ fn leader_leaves_the_quorum_and_rejoins_on_restart() {
     let left = client.run(&args).expect_code(0);
     let response: v1::WriteOverrideResponse = left.json();
     assert!(response.committed, "{left}");
-    assert_eq!(wait_ended(&fleet, leaving_node), Some(0));
+    assert_eq!(wait_exit_code(&fleet, leaving_node), Some(0));
     fleet.assert_serves(leaving_node, "first");
     let next_leader = fleet.leader_among(&others);
     assert_ne!(next_leader, leaving_node);
     let status = wait_status(&fleet, others[1], "the node has left", |status| {
-        names(status).len() == 2 && status.majority == 2
+        node_ids(status).len() == 2 && status.majority == 2
     });
-    assert_eq!(reason(&status, &name), Some("left"), "{status:#?}");
-    let text_status = fleet.client_of(others[0]).run(&["status"]).expect_code(0);
+    assert_eq!(removal_reason(&status, &name), Some("left"), "{status:#?}");
+    let text_status = fleet.client_for(others[0]).run(&["status"]).expect_code(0);
     assert!(
         text_status.stdout.contains(&format!("gone    {name} (left ")),
         "{text_status}"
@@ -97,31 +97,31 @@ fn leader_leaves_the_quorum_and_rejoins_on_restart() {
 
     // When a second node leaves, the last one continues alone, and refuses to leave.
     let last = others[0];
-    let second = id(&fleet, others[1]);
+    let second = node_id(&fleet, others[1]);
     fleet
         .client()
         .run(&["node", "leave", &second, "--now"])
         .expect_code(0);
-    assert_eq!(wait_ended(&fleet, others[1]), Some(0));
+    assert_eq!(wait_exit_code(&fleet, others[1]), Some(0));
     let status = wait_status(&fleet, last, "the quorum is one node", |status| status.majority == 1);
-    assert_eq!(names(&status).len(), 1);
+    assert_eq!(node_ids(&status).len(), 1);
     fleet.leader_among(&[last]);
     fleet.apply(last, &fleet.spec("alone"));
-    let rejected = fleet.client_of(last).run(&["node", "leave"]);
-    rejected.expect_refusal(3, &["no other live node"]);
+    let rejected = fleet.client_for(last).run(&["node", "leave"]);
+    rejected.expect_failure(3, &["no other live node"]);
 
     // After a restart the nodes rejoin with a new generation, and count towards the quorum.
     for number in &others[1..] {
-        fleet.restart(*number);
+        fleet.restart_agent(*number);
     }
-    fleet.restart(leaving_node);
-    for number in fleet.numbers() {
+    fleet.restart_agent(leaving_node);
+    for number in fleet.node_numbers() {
         wait_status(&fleet, number, "all nodes have rejoined", |status| {
             let are_all_live = status
                 .nodes
                 .iter()
                 .all(|node| !node.removed && node.liveness() == Liveness::Live);
-            are_all_live && names(status).len() == 3 && status.majority == 2 && status.removed.is_empty()
+            are_all_live && node_ids(status).len() == 3 && status.majority == 2 && status.removed.is_empty()
         });
     }
     let status = wait_status(&fleet, last, "the node responds", |_| true);
@@ -136,16 +136,16 @@ fn leader_leaves_the_quorum_and_rejoins_on_restart() {
 #[test]
 #[ignore = "needs root"]
 fn forgotten_node_rejoins_when_it_returns() {
-    let (fleet, _) = Fleet::serving();
+    let (fleet, _) = Fleet::start_serving();
     let dead = fleet.follower();
-    let name = id(&fleet, dead);
-    let others = fleet.but(&[dead]);
-    let client = fleet.client_of(others[0]);
+    let name = node_id(&fleet, dead);
+    let others = fleet.all_except(&[dead]);
+    let client = fleet.client_for(others[0]);
 
     let live = client.run(&["node", "forget", &name]).expect_code(3);
-    live.expect_complaint(&["is live", "hafleet node leave"]);
+    live.expect_stderr(&["is live", "hafleet node leave"]);
     let unknown = client.run(&["node", "forget", "n9"]).expect_code(2);
-    unknown.expect_complaint(&["there is no node n9"]);
+    unknown.expect_stderr(&["there is no node n9"]);
 
     fleet.kill_agent(dead);
     for number in &others {
@@ -167,7 +167,7 @@ fn forgotten_node_rejoins_when_it_returns() {
     assert!(repeated.stdout.contains("already"), "{repeated}");
     for number in &others {
         let status = wait_status(&fleet, *number, "the node is removed", |status| {
-            names(status).len() == 2
+            node_ids(status).len() == 2
         });
         let removed = &status.removed[0];
         assert_eq!(
@@ -183,7 +183,7 @@ fn forgotten_node_rejoins_when_it_returns() {
     fleet.node(dead).start_agent();
     fleet.wait_converged(&revision);
     let status = wait_status(&fleet, others[1], "the node has rejoined", |status| {
-        names(status).len() == 3 && status.removed.is_empty()
+        node_ids(status).len() == 3 && status.removed.is_empty()
     });
     assert!(status.nodes.iter().all(|node| !node.removed), "{status:#?}");
 }
@@ -193,17 +193,17 @@ fn forgotten_node_rejoins_when_it_returns() {
 fn halves_that_force_forget_each_other_merge_after_healing() {
     // Without seeds, each node can find the other only at its last known address.
     let fleet = Fleet::builder().nodes(2).start();
-    fleet.cut_all();
+    fleet.partition_all();
     for (number, other) in [(1, 2), (2, 1)] {
-        let name = id(&fleet, other);
+        let name = node_id(&fleet, other);
         wait_status(&fleet, number, "the other node is reported dead", |status| {
             let node = status.nodes.iter().find(|node| node.id == name);
             node.is_some_and(|node| node.liveness() == Liveness::Dead)
         });
         fleet.leader_among(&[number]);
-        let client = fleet.client_of(number);
+        let client = fleet.client_for(number);
         let rejected = client.run(&["node", "forget", &name]).expect_code(3);
-        rejected.expect_complaint(&["1 of 2 known nodes", "--force-without-majority"]);
+        rejected.expect_stderr(&["1 of 2 known nodes", "--force-without-majority"]);
         let args = ["node", "forget", &name, "--force-without-majority"];
         client.run(&args).expect_code(0);
         wait_status(&fleet, number, "the quorum is one node", |status| status.majority == 1);
@@ -213,7 +213,7 @@ fn halves_that_force_forget_each_other_merge_after_healing() {
     fleet.heal_all();
     for number in [1, 2] {
         wait_status(&fleet, number, "both nodes are members again", |status| {
-            status.majority == 2 && status.removed.is_empty() && names(status).len() == 2
+            status.majority == 2 && status.removed.is_empty() && node_ids(status).len() == 2
         });
     }
     let leader = fleet.leader();
@@ -231,7 +231,7 @@ fn halves_that_force_forget_each_other_merge_after_healing() {
         wait_status(&fleet, number, "the conflict is dismissed", |status| {
             status.conflicts.is_empty()
         });
-        let client = fleet.client_of(number);
+        let client = fleet.client_for(number);
         let listed = client.run(&["spec", "conflicts", "--output", "json"]);
         let history: v1::ListSpecHistoryResponse = listed.expect_code(0).json();
         let dismissed = &history.dismissed[0];
@@ -245,7 +245,7 @@ fn halves_that_force_forget_each_other_merge_after_healing() {
         client.run(&["spec", "get", conflict]).expect_code(0);
     }
     let unknown = fleet.client().run(&["spec", "conflicts", "dismiss", "9.9"]);
-    unknown.expect_refusal(2, &["no conflict of spec"]);
+    unknown.expect_failure(2, &["no conflict of spec"]);
 }
 
 #[test]
@@ -271,8 +271,8 @@ fn witness_counts_towards_quorum_and_serves_no_traffic() {
     let file = file.to_str().expect("a UTF-8 path");
     client.run(&["apply", file, "--wait", "60s"]).expect_code(0);
     fleet.wait_served_by(&[1, 2], "next");
-    assert_ne!(fleet.current(1), revision);
-    assert!(fleet.node(3).haproxies().is_empty());
+    assert_ne!(fleet.spec_revision(1), revision);
+    assert!(fleet.node(3).haproxy_processes().is_empty());
     let status = wait_status(&fleet, 1, "the node responds", |_| true);
     let witnesses: Vec<_> = status.nodes.iter().map(|node| node.witness).collect();
     assert_eq!(witnesses, [false, false, true]);
@@ -280,13 +280,13 @@ fn witness_counts_towards_quorum_and_serves_no_traffic() {
     let text_status = client.run(&["status"]).expect_code(0);
     assert!(text_status.stdout.contains("witness"), "{text_status}");
     let route = fleet
-        .client_of(3)
+        .client_for(3)
         .run(&["route", "http://a.test:8080/"])
         .expect_code(0);
     assert!(route.stdout.contains("backend app"), "{route}");
 
     // When node 1 is partitioned, node 2 and the witness have a quorum, and node 1 does not.
-    fleet.cut(1);
+    fleet.partition(1);
     fleet.leader_among(&[2, 3]);
     wait_status(&fleet, 2, "the partition is detected", |status| {
         status.nodes[0].liveness() == Liveness::Dead
@@ -298,8 +298,8 @@ fn witness_counts_towards_quorum_and_serves_no_traffic() {
             .iter()
             .all(|node| node.liveness() == Liveness::Dead)
     });
-    let minority_write = fleet.client_of(1).apply(&fleet.spec("alone"), &[]);
-    minority_write.expect_refusal(3, &["1 of 3 known nodes"]);
+    let minority_write = fleet.client_for(1).apply(&fleet.spec("alone"), &[]);
+    minority_write.expect_failure(3, &["1 of 3 known nodes"]);
     fleet.heal(1);
     fleet.wait_applied(&[1], &revision);
 
@@ -314,7 +314,7 @@ fn witness_counts_towards_quorum_and_serves_no_traffic() {
     let invalid = fleet
         .spec("bad")
         .replace("version: 1", "version: 1\nraw: {global: [nonsense]}");
-    let rejected = fleet.client_of(3).apply(&invalid, &[]);
+    let rejected = fleet.client_for(3).apply(&invalid, &[]);
     assert_ne!(rejected.code, Some(0), "{rejected}");
     let revision = fleet.apply(3, &fleet.spec("by-the-witness"));
     fleet.wait_applied(&[1, 2], &revision);
@@ -326,9 +326,9 @@ fn witness_counts_towards_quorum_and_serves_no_traffic() {
             .all(|node| node.liveness() == Liveness::Dead)
     });
     let unchecked = fleet
-        .client_of(3)
+        .client_for(3)
         .apply(&fleet.spec("unchecked"), &["--force-without-majority"]);
-    unchecked.expect_refusal(3, &["witness without HAProxy"]);
+    unchecked.expect_failure(3, &["witness without HAProxy"]);
 }
 
 #[test]
@@ -342,9 +342,9 @@ fn dead_nodes_expire_only_with_a_quorum() {
         .start();
     fleet.kill_agent(3);
     let status = wait_status(&fleet, 1, "the dead node is removed", |status| {
-        names(status).len() == 2
+        node_ids(status).len() == 2
     });
-    assert_eq!(reason(&status, "n3"), Some("expired"), "{status:#?}");
+    assert_eq!(removal_reason(&status, "n3"), Some("expired"), "{status:#?}");
     // One of the two remaining nodes is not a quorum, so it keeps the other as a member.
     fleet.kill_agent(2);
     wait_status(&fleet, 1, "the other node is reported dead", |status| {
@@ -358,12 +358,12 @@ fn dead_nodes_expire_only_with_a_quorum() {
         .node(1)
         .wait_logged("there is no majority, without which nobody is removed");
     let started = std::time::Instant::now();
-    wait_until("twice the retention has elapsed", PATIENCE, || {
+    wait_until("twice the retention has elapsed", FLEET_TIMEOUT, || {
         started.elapsed() > Duration::from_secs(8)
     });
     let status = wait_status(&fleet, 1, "the node responds", |_| true);
     assert_eq!(
-        (names(&status).len(), status.majority),
+        (node_ids(&status).len(), status.majority),
         (2, 2),
         "{status:#?}"
     );
@@ -375,18 +375,18 @@ fn node_is_removed_only_when_ec2_confirms_termination() {
     let mut fleet = Fleet::builder().prepare();
     let outside = fleet.outside_address();
     let (cloud, instances, listener) = fleet.outside().run(|| {
-        let cloud = Cloud::start_at(outside.into());
-        let group = cloud.add_group("lb");
-        let instances: Vec<_> = (0..3).map(|_| cloud.add(&group, &[])).collect();
-        (cloud, instances, InstanceMetadata::door_at(outside.into()))
+        let cloud = MockAws::start_at(outside.into());
+        let group = cloud.add_security_group("lb");
+        let instances: Vec<_> = (0..3).map(|_| cloud.launch_instance(&group, &[])).collect();
+        (cloud, instances, InstanceMetadata::bind(outside.into()))
     });
-    let metadata = InstanceMetadata::open(listener);
-    for number in fleet.numbers() {
+    let metadata = InstanceMetadata::serve(listener);
+    for number in fleet.node_numbers() {
         let address = fleet.node(number).address();
-        metadata.tell(address, "placement/region", "eu-west-1");
+        metadata.set_value(address, "placement/region", "eu-west-1");
         // The last node's instance ID becomes available late, so that its agent has to retry.
         if number < 3 {
-            metadata.tell(address, "instance-id", &instances[number - 1]);
+            metadata.set_value(address, "instance-id", &instances[number - 1]);
         }
         let environment = [
             ("AWS_ENDPOINT_URL", cloud.endpoint()),
@@ -402,7 +402,7 @@ fn node_is_removed_only_when_ec2_confirms_termination() {
         fleet.node(number).start_agent();
     }
     fleet.wait_formed();
-    metadata.tell(fleet.node(3).address(), "instance-id", &instances[2]);
+    metadata.set_value(fleet.node(3).address(), "instance-id", &instances[2]);
     wait_status(&fleet, 1, "all nodes report their instance", |status| {
         let reported = status.nodes.iter().map(|node| node.instance.clone());
         let expected = instances.iter().map(|id| format!("eu-west-1/{id}"));
@@ -410,40 +410,40 @@ fn node_is_removed_only_when_ec2_confirms_termination() {
     });
     let leader = fleet.leader();
     let dead = fleet.follower();
-    let name = id(&fleet, dead);
+    let name = node_id(&fleet, dead);
 
     // While EC2 is unavailable, the node stays a member.
-    cloud.break_down();
+    cloud.start_outage();
     fleet
         .outside()
-        .run(|| cloud.remove(&[&instances[dead - 1]]));
+        .run(|| cloud.terminate_instances(&[&instances[dead - 1]]));
     fleet.kill_agent(dead);
     fleet
         .node(leader)
         .wait_logged("whether instances are terminated is not known");
     let status = wait_status(&fleet, leader, "the node responds", |_| true);
-    assert_eq!(names(&status).len(), 3, "{status:#?}");
-    cloud.mend();
+    assert_eq!(node_ids(&status).len(), 3, "{status:#?}");
+    cloud.clear_fault();
     let status = wait_status(&fleet, leader, "the terminated node is removed", |status| {
-        names(status).len() == 2
+        node_ids(status).len() == 2
     });
-    assert_eq!(reason(&status, &name), Some("terminated"), "{status:#?}");
+    assert_eq!(removal_reason(&status, &name), Some("terminated"), "{status:#?}");
 }
 
 #[test]
 #[ignore = "needs root"]
 fn fleet_reforms_after_a_full_restart_with_or_without_seeds() {
-    let (mut fleet, _) = Fleet::serving();
-    let revision = fleet.apply_everywhere(1, &fleet.spec("second"));
+    let (mut fleet, _) = Fleet::start_serving();
+    let revision = fleet.apply_and_wait(1, &fleet.spec("second"));
     for has_seeds in [true, false] {
-        for number in fleet.numbers() {
+        for number in fleet.node_numbers() {
             fleet.kill_agent(number);
             if !has_seeds {
                 fleet.node_mut(number).settings_mut().seeds.clear();
             }
         }
         fleet
-            .numbers()
+            .node_numbers()
             .iter()
             .for_each(|number| fleet.node(*number).start_agent());
         fleet.wait_formed();
@@ -456,7 +456,7 @@ fn fleet_reforms_after_a_full_restart_with_or_without_seeds() {
             "{status:#?}"
         );
     }
-    written(&fleet.client_of(2).apply(&fleet.spec("third"), &[]));
+    committed_revision(&fleet.client_for(2).apply(&fleet.spec("third"), &[]));
 }
 
 #[test]
@@ -470,11 +470,11 @@ fn unreached_seeds_are_shown_and_count_towards_quorum() {
     assert_eq!(status.majority, 2);
     let seeds: Vec<_> = [2, 3].map(|number| fleet.node(number).endpoint()).into();
     assert_eq!(status.unmet_seeds, seeds);
-    let text_status = fleet.client_of(1).run(&["status"]).expect_code(0);
+    let text_status = fleet.client_for(1).run(&["status"]).expect_code(0);
     assert!(text_status.stdout.contains("seeds   never met"), "{text_status}");
     fleet.node(2).start_agent();
     wait_status(&fleet, 1, "two of three nodes form a quorum", |status| {
-        status.unmet_seeds.is_empty() && names(status).len() == 2
+        status.unmet_seeds.is_empty() && node_ids(status).len() == 2
     });
 }
 
@@ -482,7 +482,7 @@ fn unreached_seeds_are_shown_and_count_towards_quorum() {
 #[ignore = "needs root"]
 fn task_panic_exits_the_agent_and_leaves_haproxy_running() {
     let mut fleet = Fleet::builder().nodes(1).start();
-    fleet.apply_everywhere(1, &fleet.spec("first"));
+    fleet.apply_and_wait(1, &fleet.spec("first"));
     fleet.wait_served("first");
     for task in ["members", "publication", "gRPC server", "HAProxy"] {
         fleet.kill_agent(1);
@@ -490,7 +490,7 @@ fn task_panic_exits_the_agent_and_leaves_haproxy_running() {
         let name = "HAFLEET_TEST_PANIC".to_owned();
         settings.environment.insert(name, task.to_owned());
         fleet.node(1).start_agent();
-        assert_eq!(wait_ended(&fleet, 1), Some(1), "{task}");
+        assert_eq!(wait_exit_code(&fleet, 1), Some(1), "{task}");
         let log = fleet.node(1).log_tail(20);
         assert!(
             log.contains(&format!("the task {task} panicked")),
@@ -506,8 +506,8 @@ fn task_panic_exits_the_agent_and_leaves_haproxy_running() {
     let log = fleet.node(1).log_tail(20);
     let addresses = log.split_once("for addr2line: ").expect("the log has backtrace addresses").1;
     let mut addr2line = Command::new("addr2line");
-    addr2line.arg("-fCe").arg(hafleet());
+    addr2line.arg("-fCe").arg(hafleet_binary());
     addr2line.args(addresses.lines().next().unwrap_or_default().split(' '));
-    let symbols = fleet.client().finish(addr2line).expect_code(0).stdout;
+    let symbols = fleet.client().run_command(addr2line).expect_code(0).stdout;
     assert!(symbols.contains("panic_if_asked"), "{symbols}");
 }

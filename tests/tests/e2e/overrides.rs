@@ -3,80 +3,80 @@
 use std::collections::BTreeSet;
 
 use hafleet_api::v1;
-use hafleet_tests::agent::Settings;
-use hafleet_tests::backend::Backend;
+use hafleet_tests::agent::AgentSettings;
+use hafleet_tests::backend::BackendServer;
 use hafleet_tests::clock;
-use hafleet_tests::fleet::PATIENCE;
-use hafleet_tests::load::{Load, Plan};
+use hafleet_tests::fleet::FLEET_TIMEOUT;
+use hafleet_tests::load::{Load, LoadPlan};
 use hafleet_tests::process::Process;
-use hafleet_tests::spec::{MARKER, TRAFFIC_PORT};
-use hafleet_tests::{Finished, Fleet, wait_for};
+use hafleet_tests::spec::{MARKER_HEADER, TRAFFIC_PORT};
+use hafleet_tests::{CommandOutput, Fleet, wait_for};
 
 /// Starts a three-node fleet whose backend `app` has four servers. Each server responds with its own name.
-fn serving() -> (Fleet, Vec<Backend>) {
+fn serving() -> (Fleet, Vec<BackendServer>) {
     serving_with(|_| {})
 }
 
 /// Like [`serving`], with agent settings modified by `adjust`.
-fn serving_with(adjust: impl Fn(&mut Settings) + 'static) -> (Fleet, Vec<Backend>) {
+fn serving_with(adjust: impl Fn(&mut AgentSettings) + 'static) -> (Fleet, Vec<BackendServer>) {
     let fleet = Fleet::builder().settings(adjust).start();
     let servers = fleet.start_servers(8101..8105);
-    fleet.apply_everywhere(1, &spec("first", &servers));
-    fleet.wait_served_from(&fleet.numbers(), &servers);
+    fleet.apply_and_wait(1, &spec("first", &servers));
+    fleet.wait_routes_to(&fleet.node_numbers(), &servers);
     (fleet, servers)
 }
 
 /// Returns a spec with `servers`. Changing `marker` forces a reload.
-fn spec(marker: &str, servers: &[Backend]) -> String {
-    let server = |server: &Backend| {
+fn spec(marker: &str, servers: &[BackendServer]) -> String {
+    let server = |server: &BackendServer| {
         let (address, port) = (server.address().ip(), server.address().port());
         format!("      - {{ name: s{port}, address: {address}, port: {port} }}\n")
     };
     let servers: String = servers.iter().map(server).collect();
-    let head = hafleet_tests::spec::marked(marker, &[]);
+    let head = hafleet_tests::spec::marked_spec(marker, &[]);
     format!("{head}{servers}")
 }
 
 fn haproxies(fleet: &Fleet) -> Vec<Process> {
-    let numbers = fleet.numbers().into_iter();
+    let numbers = fleet.node_numbers().into_iter();
     numbers.map(|number| fleet.node(number).haproxy()).collect()
 }
 
 fn load(fleet: &Fleet) -> Load {
-    let numbers = fleet.numbers().into_iter();
-    let targets = numbers.map(|number| fleet.node(number).traffic()).collect();
-    Load::start(fleet.outside(), Plan { targets, rate: 150 })
+    let numbers = fleet.node_numbers().into_iter();
+    let targets = numbers.map(|number| fleet.node(number).traffic_address()).collect();
+    Load::start(fleet.outside(), LoadPlan { targets, rate: 150 })
 }
 
 /// Runs a `hafleet server` command through node `number`, and waits until all nodes have applied it.
 #[track_caller]
-fn ask(fleet: &Fleet, number: usize, args: &[&str]) -> Finished {
+fn server_command(fleet: &Fleet, number: usize, args: &[&str]) -> CommandOutput {
     let args = [&["server"], args, &["--wait"]].concat();
-    fleet.client_of(number).run(&args).expect_code(0)
+    fleet.client_for(number).run(&args).expect_code(0)
 }
 
 fn overrides(fleet: &Fleet, number: usize) -> v1::ListOverridesResponse {
     let args = ["overrides", "--output", "json"];
-    fleet.client_of(number).run(&args).expect_code(0).json()
+    fleet.client_for(number).run(&args).expect_code(0).json()
 }
 
 /// Asserts that only `servers` respond, and waits until each of them has. Other clients share the round robin, so a
 /// fixed number of requests might miss a server.
-fn assert_served_from(fleet: &Fleet, servers: &[Backend]) {
-    let name = |server: &Backend| format!("s{}", server.address().port());
+fn assert_served_from(fleet: &Fleet, servers: &[BackendServer]) {
+    let name = |server: &BackendServer| format!("s{}", server.address().port());
     let expected: BTreeSet<_> = servers.iter().map(name).collect();
-    for number in fleet.numbers() {
+    for number in fleet.node_numbers() {
         for _ in 0..8 {
-            let body = fleet.ask(number).map(|response| response.body);
+            let body = fleet.http_get(number).map(|response| response.body);
             let is_expected = body.as_ref().is_ok_and(|body| expected.contains(body));
             assert!(is_expected, "node {number}: {body:?}");
         }
     }
-    fleet.wait_served_from(&fleet.numbers(), servers);
+    fleet.wait_routes_to(&fleet.node_numbers(), servers);
 }
 
 fn assert_no_drift(fleet: &Fleet) {
-    for number in fleet.numbers() {
+    for number in fleet.node_numbers() {
         let id = fleet.node(number).id().to_owned();
         let args = ["node", "show", &id, "--output", "json"];
         let detail: v1::NodeDetail = fleet.client().run(&args).expect_code(0).json();
@@ -91,11 +91,11 @@ fn overrides_apply_without_reloads_or_failed_requests() {
     let follower = fleet.follower();
     let before = haproxies(&fleet);
     let load = load(&fleet);
-    ask(&fleet, follower, &["drain", "app/s8101"]);
+    server_command(&fleet, follower, &["drain", "app/s8101"]);
     assert_served_from(&fleet, &servers[1..]);
-    ask(&fleet, follower, &["maint", "app/s8102", "-m", "disks"]);
+    server_command(&fleet, follower, &["maint", "app/s8102", "-m", "disks"]);
     assert_served_from(&fleet, &servers[2..]);
-    ask(&fleet, follower, &["weight", "app/s8103", "0"]);
+    server_command(&fleet, follower, &["weight", "app/s8103", "0"]);
     assert_served_from(&fleet, &servers[3..]);
 
     let list = overrides(&fleet, follower);
@@ -127,11 +127,11 @@ fn overrides_apply_without_reloads_or_failed_requests() {
     }
 
     for path in ["app/s8101", "app/s8102"] {
-        ask(&fleet, follower, &["ready", path]);
+        server_command(&fleet, follower, &["ready", path]);
     }
-    ask(&fleet, follower, &["weight", "app/s8103"]);
+    server_command(&fleet, follower, &["weight", "app/s8103"]);
     assert_served_from(&fleet, &servers);
-    load.stop_whole();
+    load.stop_expecting_no_errors();
     assert_eq!(haproxies(&fleet), before, "no HAProxy was reloaded");
     assert!(overrides(&fleet, follower).servers.is_empty());
     assert_no_drift(&fleet);
@@ -144,46 +144,46 @@ fn overrides_apply_without_reloads_or_failed_requests() {
 #[ignore = "needs root"]
 fn overrides_survive_reloads_and_restarts() {
     let (fleet, servers) = serving();
-    ask(&fleet, 1, &["drain", "app/s8101"]);
-    ask(&fleet, 1, &["maint", "app/s8102"]);
-    ask(&fleet, 1, &["weight", "app/s8103", "0"]);
+    server_command(&fleet, 1, &["drain", "app/s8101"]);
+    server_command(&fleet, 1, &["maint", "app/s8102"]);
+    server_command(&fleet, 1, &["weight", "app/s8103", "0"]);
     let load = load(&fleet);
     let before = haproxies(&fleet);
-    fleet.apply_everywhere(1, &spec("second", &servers));
+    fleet.apply_and_wait(1, &spec("second", &servers));
     fleet.wait_served("second");
-    wait_for("the old processes have exited", PATIENCE, || {
+    wait_for("the old processes have exited", FLEET_TIMEOUT, || {
         let current = haproxies(&fleet);
         let is_new = current.iter().all(|process| !before.contains(process));
         is_new.then_some(()).ok_or_else(|| format!("{current:?}"))
     });
     assert_served_from(&fleet, &servers[3..]);
 
-    for number in fleet.numbers() {
-        fleet.restart(number);
+    for number in fleet.node_numbers() {
+        fleet.restart_agent(number);
     }
     fleet.wait_formed();
     assert_served_from(&fleet, &servers[3..]);
-    load.stop_whole();
+    load.stop_expecting_no_errors();
 
     let follower = fleet.follower();
     fleet.node(follower).haproxy().kill();
-    fleet.wait_served_from(&[follower], &servers[3..]);
+    fleet.wait_routes_to(&[follower], &servers[3..]);
     assert_no_drift(&fleet);
     // If HAProxy died while the agent was down, the agent starts it with all overrides.
     fleet.kill_agent(follower);
     fleet.node(follower).haproxy().kill();
-    fleet.restart(follower);
-    fleet.wait_served_from(&[follower], &servers[3..]);
+    fleet.restart_agent(follower);
+    fleet.wait_routes_to(&[follower], &servers[3..]);
     fleet.wait_formed();
-    ask(&fleet, 1, &["ready", "app/s8101"]);
-    ask(&fleet, 1, &["ready", "app/s8102"]);
-    ask(&fleet, 1, &["weight", "app/s8103"]);
+    server_command(&fleet, 1, &["ready", "app/s8101"]);
+    server_command(&fleet, 1, &["ready", "app/s8102"]);
+    server_command(&fleet, 1, &["weight", "app/s8103"]);
     assert_served_from(&fleet, &servers);
 }
 
 /// Returns a spec with a complete `haproxy_cfg` that has the same servers as [`spec`].
-fn whole(marker: &str, servers: &[Backend]) -> String {
-    let server = |server: &Backend| {
+fn raw_spec(marker: &str, servers: &[BackendServer]) -> String {
+    let server = |server: &BackendServer| {
         let address = server.address();
         format!("    server s{} {address}\n", address.port())
     };
@@ -197,7 +197,7 @@ defaults
     timeout server 10s
 frontend web
     bind :{TRAFFIC_PORT}
-    http-response set-header {MARKER} {marker}
+    http-response set-header {MARKER_HEADER} {marker}
     default_backend app
 backend app
 {servers}"
@@ -211,13 +211,13 @@ backend app
 fn overrides_apply_to_servers_in_haproxy_cfg() {
     let fleet = Fleet::builder().start();
     let servers = fleet.start_servers(8101..8104);
-    fleet.apply_everywhere(1, &whole("first", &servers));
-    fleet.wait_served_from(&fleet.numbers(), &servers);
+    fleet.apply_and_wait(1, &raw_spec("first", &servers));
+    fleet.wait_routes_to(&fleet.node_numbers(), &servers);
     let follower = fleet.follower();
     let before = haproxies(&fleet);
     let load = load(&fleet);
-    ask(&fleet, follower, &["drain", "app/s8101"]);
-    ask(&fleet, follower, &["maint", "app/s8102", "-m", "disks"]);
+    server_command(&fleet, follower, &["drain", "app/s8101"]);
+    server_command(&fleet, follower, &["maint", "app/s8102", "-m", "disks"]);
     assert_served_from(&fleet, &servers[2..]);
     assert_eq!(haproxies(&fleet), before, "no HAProxy was reloaded");
     assert_no_drift(&fleet);
@@ -229,16 +229,16 @@ fn overrides_apply_to_servers_in_haproxy_cfg() {
     let unknown_server = unknown_server.expect_code(2);
     assert!(unknown_server.stderr.contains("s8101"), "{unknown_server}");
 
-    fleet.apply_everywhere(1, &whole("second", &servers));
+    fleet.apply_and_wait(1, &raw_spec("second", &servers));
     fleet.wait_served("second");
-    fleet.wait_served_from(&fleet.numbers(), &servers[2..]);
-    load.stop_whole();
+    fleet.wait_routes_to(&fleet.node_numbers(), &servers[2..]);
+    load.stop_expecting_no_errors();
     fleet.node(follower).haproxy().kill();
-    fleet.wait_served_from(&[follower], &servers[2..]);
+    fleet.wait_routes_to(&[follower], &servers[2..]);
     fleet.wait_formed();
-    ask(&fleet, 1, &["ready", "app/s8101"]);
-    ask(&fleet, 1, &["ready", "app/s8102"]);
-    fleet.wait_served_from(&fleet.numbers(), &servers);
+    server_command(&fleet, 1, &["ready", "app/s8101"]);
+    server_command(&fleet, 1, &["ready", "app/s8102"]);
+    fleet.wait_routes_to(&fleet.node_numbers(), &servers);
     assert_no_drift(&fleet);
 }
 
@@ -247,12 +247,12 @@ fn overrides_apply_to_servers_in_haproxy_cfg() {
 fn timed_override_expires_even_without_a_quorum() {
     let (fleet, servers) = serving();
     let before = haproxies(&fleet);
-    ask(&fleet, 1, &["maint", "app/s8101", "--for", "12s"]);
+    server_command(&fleet, 1, &["maint", "app/s8101", "--for", "12s"]);
     let initial_revision = overrides(&fleet, 1).revision.unwrap_or_default().revision;
     assert_served_from(&fleet, &servers[1..]);
-    fleet.wait_served_from(&fleet.numbers(), &servers);
+    fleet.wait_routes_to(&fleet.node_numbers(), &servers);
     assert!(overrides(&fleet, 1).servers.is_empty());
-    wait_for("the leader removes the expired override", PATIENCE, || {
+    wait_for("the leader removes the expired override", FLEET_TIMEOUT, || {
         let revision = overrides(&fleet, 2).revision.unwrap_or_default();
         let is_later = revision.revision != initial_revision && revision.author.contains("expiry");
         is_later
@@ -261,19 +261,19 @@ fn timed_override_expires_even_without_a_quorum() {
     });
 
     // Expiry needs no quorum.
-    ask(&fleet, 1, &["drain", "app/s8102", "--for", "12s"]);
+    server_command(&fleet, 1, &["drain", "app/s8102", "--for", "12s"]);
     let survivor = fleet.follower();
-    for number in fleet.numbers() {
+    for number in fleet.node_numbers() {
         if number != survivor {
             fleet.kill_agent(number);
         }
     }
-    fleet.wait_served_from(&[survivor], &servers);
+    fleet.wait_routes_to(&[survivor], &servers);
     assert_eq!(haproxies(&fleet), before, "no HAProxy was reloaded");
 }
 
 /// Returns the nodes with clock skew and their offsets in seconds, as reported by node `number`.
-fn clocks(fleet: &Fleet, number: usize) -> Result<Vec<(String, i64)>, String> {
+fn clock_offsets(fleet: &Fleet, number: usize) -> Result<Vec<(String, i64)>, String> {
     let nodes = fleet.status_of(number)?.nodes.into_iter();
     let ahead = nodes.filter_map(|node| Some((node.id, node.clock_ahead?.seconds)));
     Ok(ahead.collect())
@@ -282,24 +282,24 @@ fn clocks(fleet: &Fleet, number: usize) -> Result<Vec<(String, i64)>, String> {
 #[test]
 #[ignore = "needs root"]
 fn override_duration_ignores_a_skewed_follower_clock() {
-    let (fleet, servers) = serving_with(clock::give);
+    let (fleet, servers) = serving_with(clock::enable);
     let (leader, skewed) = (fleet.leader(), fleet.follower());
-    clock::set(fleet.node(skewed).settings(), 2 * 3_600);
-    ask(&fleet, leader, &["maint", "app/s8101", "--for", "1h"]);
+    clock::set_offset(fleet.node(skewed).settings(), 2 * 3_600);
+    server_command(&fleet, leader, &["maint", "app/s8101", "--for", "1h"]);
     assert_served_from(&fleet, &servers[1..]);
-    fleet.restart(skewed);
+    fleet.restart_agent(skewed);
     fleet.wait_formed();
     assert_served_from(&fleet, &servers[1..]);
 
     // The skew is reported in the status.
     let id = fleet.node(skewed).id();
-    wait_for("the clock skew is reported", PATIENCE, || {
-        match clocks(&fleet, leader)?.as_slice() {
+    wait_for("the clock skew is reported", FLEET_TIMEOUT, || {
+        match clock_offsets(&fleet, leader)?.as_slice() {
             [(node, ahead)] if node == id && (7_190..7_210).contains(ahead) => Ok(()),
             other => Err(format!("{other:?}")),
         }
     });
-    let table = fleet.client_of(leader).run(&["status"]).expect_code(0);
+    let table = fleet.client_for(leader).run(&["status"]).expect_code(0);
     let expected = format!("{id}: its clock is 2 h ahead of the others'");
     assert!(table.stdout.contains(&expected), "{table}");
 }
@@ -307,18 +307,18 @@ fn override_duration_ignores_a_skewed_follower_clock() {
 #[test]
 #[ignore = "needs root"]
 fn override_duration_survives_failover_to_a_skewed_leader() {
-    let (fleet, servers) = serving_with(clock::give);
+    let (fleet, servers) = serving_with(clock::enable);
     let old_leader = fleet.leader();
-    let others = fleet.but(&[old_leader]);
+    let others = fleet.all_except(&[old_leader]);
     for number in &others {
-        clock::set(fleet.node(*number).settings(), 2 * 3_600);
+        clock::set_offset(fleet.node(*number).settings(), 2 * 3_600);
     }
-    ask(&fleet, old_leader, &["maint", "app/s8101", "--for", "1h"]);
+    server_command(&fleet, old_leader, &["maint", "app/s8101", "--for", "1h"]);
     fleet.kill_agent(old_leader);
     let new_leader = fleet.leader();
     let drain = ["server", "drain", "app/s8102", "--for", "12s"];
-    fleet.client_of(new_leader).run(&drain).expect_code(0);
-    fleet.wait_served_from(&others, &servers[2..]);
+    fleet.client_for(new_leader).run(&drain).expect_code(0);
+    fleet.wait_routes_to(&others, &servers[2..]);
     let list = overrides(&fleet, new_leader).servers;
     let durations = list.iter().map(|server| {
         let provenance = server.provenance.clone().unwrap_or_default();
@@ -326,10 +326,10 @@ fn override_duration_survives_failover_to_a_skewed_leader() {
         until.unwrap_or_default().seconds - since.unwrap_or_default().seconds
     });
     assert_eq!(durations.collect::<Vec<_>>(), [3_600, 12], "{list:#?}");
-    fleet.restart(old_leader);
+    fleet.restart_agent(old_leader);
     fleet.wait_formed();
     // On every clock, the 12-second override has expired and the one-hour override has not.
-    fleet.wait_served_from(&fleet.numbers(), &servers[1..]);
+    fleet.wait_routes_to(&fleet.node_numbers(), &servers[1..]);
     assert_served_from(&fleet, &servers[1..]);
 }
 
@@ -341,8 +341,8 @@ fn drained_node_is_reported_and_keeps_serving() {
     let drained = client.run(&["node", "drain", "n2", "--for", "2h", "-m", "kernel"]);
     let drained = drained.expect_code(0);
     assert!(drained.stdout.contains("n2 is drained until"), "{drained}");
-    wait_for("all nodes report the drain", PATIENCE, || {
-        for number in fleet.numbers() {
+    wait_for("all nodes report the drain", FLEET_TIMEOUT, || {
+        for number in fleet.node_numbers() {
             let status = fleet.status_of(number)?;
             let is_drained = |node: &v1::NodeStatus| node.drained.is_some();
             let drained: Vec<_> = status
@@ -375,19 +375,19 @@ fn drained_node_is_reported_and_keeps_serving() {
 fn unknown_targets_are_rejected_and_orphaned_overrides_are_kept() {
     let (fleet, servers) = serving();
     let run = |args: &[&str]| fleet.client().run(args);
-    run(&["node", "drain", "n9"]).expect_refusal(2, &["no node n9", "n1, n2, n3"]);
-    run(&["server", "drain", "ap/s8101"]).expect_refusal(2, &["no backend ap", "app"]);
-    run(&["server", "drain", "app/s810"]).expect_refusal(2, &["no server s810", "s8101"]);
+    run(&["node", "drain", "n9"]).expect_failure(2, &["no node n9", "n1, n2, n3"]);
+    run(&["server", "drain", "ap/s8101"]).expect_failure(2, &["no backend ap", "app"]);
+    run(&["server", "drain", "app/s810"]).expect_failure(2, &["no server s810", "s8101"]);
     run(&["server", "drain", "app"]).expect_code(2);
     run(&["server", "weight", "app/s8101", "257"]).expect_code(2);
     run(&["node", "undrain", "n1", "--wait"]).expect_code(2);
     assert!(overrides(&fleet, 1).servers.is_empty());
 
-    ask(&fleet, 1, &["maint", "app/s8101"]);
+    server_command(&fleet, 1, &["maint", "app/s8101"]);
     let other_expiry = ["server", "weight", "app/s8101", "5", "--for", "1m"];
-    run(&other_expiry).expect_refusal(2, &["end together"]);
-    fleet.apply_everywhere(1, &spec("second", &servers[1..]));
-    fleet.wait_served_from(&fleet.numbers(), &servers[1..]);
+    run(&other_expiry).expect_failure(2, &["end together"]);
+    fleet.apply_and_wait(1, &spec("second", &servers[1..]));
+    fleet.wait_routes_to(&fleet.node_numbers(), &servers[1..]);
     let ineffective: BTreeSet<_> = overrides(&fleet, 2)
         .servers
         .into_iter()
@@ -398,9 +398,9 @@ fn unknown_targets_are_rejected_and_orphaned_overrides_are_kept() {
         "{ineffective:?}"
     );
     // When the server returns, its override applies again.
-    fleet.apply_everywhere(1, &spec("third", &servers));
+    fleet.apply_and_wait(1, &spec("third", &servers));
     fleet.wait_served("third");
-    fleet.wait_served_from(&fleet.numbers(), &servers[1..]);
+    fleet.wait_routes_to(&fleet.node_numbers(), &servers[1..]);
     assert_eq!(overrides(&fleet, 2).servers[0].without_effect, "");
 }
 
@@ -408,36 +408,36 @@ fn unknown_targets_are_rejected_and_orphaned_overrides_are_kept() {
 #[ignore = "needs root"]
 fn overrides_require_a_quorum() {
     let (fleet, servers) = serving();
-    ask(&fleet, 1, &["drain", "app/s8101"]);
+    server_command(&fleet, 1, &["drain", "app/s8101"]);
     let survivor = fleet.follower();
-    for number in fleet.numbers() {
+    for number in fleet.node_numbers() {
         if number != survivor {
             fleet.kill_agent(number);
         }
     }
     assert_eq!(fleet.leader(), survivor);
-    let client = fleet.client_of(survivor);
+    let client = fleet.client_for(survivor);
     for args in [
         &["server", "maint", "app/s8102"][..],
         &["server", "ready", "app/s8101"],
         &["node", "drain", "n1"],
     ] {
         let rejected = client.run(args).expect_code(3);
-        rejected.expect_complaint(&["2", "needs"]);
+        rejected.expect_stderr(&["2", "needs"]);
     }
     assert_served_from(&fleet, &servers[1..]);
     let forced = ["server", "maint", "app/s8102", "--force-without-majority"];
     client.run(&forced).expect_code(0);
-    fleet.wait_served_from(&[survivor], &servers[2..]);
+    fleet.wait_routes_to(&[survivor], &servers[2..]);
 }
 
 #[test]
 #[ignore = "needs root"]
 fn concurrent_overrides_are_all_applied() {
     let (fleet, servers) = serving();
-    let set_overrides = |(index, server): (usize, &Backend)| {
+    let set_overrides = |(index, server): (usize, &BackendServer)| {
         let path = format!("app/s{}", server.address().port());
-        let client = fleet.client_of(1 + index % 3);
+        let client = fleet.client_for(1 + index % 3);
         for args in [
             ["server", "weight", &path, "9"],
             ["server", "maint", &path, "-mx"],
@@ -456,7 +456,7 @@ fn concurrent_overrides_are_all_applied() {
         let actual = (server.state(), server.weight);
         assert_eq!(actual, (v1::ServerState::Maint, Some(9)), "{list:#?}");
     }
-    fleet.wait_served_from(&fleet.numbers(), &servers[..1]);
+    fleet.wait_routes_to(&fleet.node_numbers(), &servers[..1]);
 }
 
 #[test]
@@ -464,8 +464,8 @@ fn concurrent_overrides_are_all_applied() {
 fn viewers_read_overrides_and_operators_write_them() {
     let (fleet, servers) = serving();
     let follower = fleet.follower();
-    fleet.authority().person("vera", "viewer");
-    fleet.authority().person("olaf", "operator");
+    fleet.ca().issue_user("vera", "viewer");
+    fleet.ca().issue_user("olaf", "operator");
     let (vera, olaf) = (
         fleet.client_as("vera", &[follower]),
         fleet.client_as("olaf", &[follower]),
@@ -478,12 +478,12 @@ fn viewers_read_overrides_and_operators_write_them() {
         &["node", "undrain", "n1"],
     ] {
         let denied = vera.run(args).expect_code(3);
-        denied.expect_complaint(&["operator"]);
+        denied.expect_stderr(&["operator"]);
         olaf.run(args).expect_code(0);
     }
     vera.run(&["overrides"]).expect_code(0);
     let list = overrides(&fleet, follower);
     let provenance = list.servers[0].provenance.clone().unwrap_or_default();
     assert_eq!(provenance.author, "olaf (operator)", "{list:#?}");
-    fleet.wait_served_from(&fleet.numbers(), &servers);
+    fleet.wait_routes_to(&fleet.node_numbers(), &servers);
 }

@@ -4,17 +4,17 @@
 use std::net::IpAddr;
 use std::time::{Duration, Instant};
 
-use hafleet_tests::aws::{Cloud, REGION, Witness};
-use hafleet_tests::elastic::Elastic;
-use hafleet_tests::published::{LEASE, NAME, PATIENCE, ZONE};
-use hafleet_tests::{Fleet, is_long, wait_for, wait_until, while_it_lasts};
+use hafleet_tests::aws::{MockAws, REGION, Route53Recorder};
+use hafleet_tests::elastic_ip::ElasticIpFleet;
+use hafleet_tests::dns_fleet::{LEASE_TTL, DNS_NAME, DNS_TIMEOUT, ZONE};
+use hafleet_tests::{Fleet, is_long_run, wait_for, wait_until, repeat_for};
 
 /// How long a short partition is observed after the successor's first write. The isolated leader counts its peers as live, and
 /// rereads the zone, within this time.
 const SHORT_PARTITION: Duration = Duration::from_secs(8);
 
 /// The interval between queries for the holder of the Elastic IP.
-const EC2_POLL: Duration = Duration::from_millis(500);
+const EC2_POLL_INTERVAL: Duration = Duration::from_millis(500);
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Partition {
@@ -26,11 +26,11 @@ enum Partition {
 }
 
 /// Returns the addresses that the last applied batch published.
-fn published(route53: &Witness) -> Vec<IpAddr> {
+fn published(route53: &Route53Recorder) -> Vec<IpAddr> {
     let batches = route53.batches().into_iter().rev();
     let mut applied = batches.filter(|batch| batch.is_applied);
     applied
-        .find_map(|batch| batch.addresses(NAME))
+        .find_map(|batch| batch.addresses(DNS_NAME))
         .unwrap_or_default()
 }
 
@@ -39,42 +39,42 @@ fn address(fleet: &Fleet, number: usize) -> IpAddr {
 }
 
 /// Waits until the leader owns the DNS name and has published all nodes, and returns the leader.
-fn settle(fleet: &Fleet, route53: &Witness) -> usize {
+fn settle(fleet: &Fleet, route53: &Route53Recorder) -> usize {
     fleet.wait_formed();
-    wait_for("the leader has published all nodes", PATIENCE, || {
-        let (leader, last) = (fleet.leader(), route53.last());
+    wait_for("the leader has published all nodes", DNS_TIMEOUT, || {
+        let (leader, last) = (fleet.leader(), route53.last_applied());
         let is_holder = last
             .as_ref()
-            .is_some_and(|batch| batch.from == address(fleet, leader));
+            .is_some_and(|batch| batch.sender == address(fleet, leader));
         (is_holder && published(route53).len() == 3)
             .then_some(leader)
             .ok_or(format!("{last:?}"))
     })
 }
 
-fn isolate_leader(fleet: &Fleet, route53: &Witness, partition: Partition) -> usize {
+fn isolate_leader(fleet: &Fleet, route53: &Route53Recorder, partition: Partition) -> usize {
     let mut leader = settle(fleet, route53);
     if partition == Partition::AfterFollowerRestart {
-        fleet.restart(fleet.follower());
+        fleet.restart_agent(fleet.follower());
         leader = settle(fleet, route53);
     }
     if partition == Partition::BeforeRenewal {
         // The renewal then falls between the election of the successor and the old leader's failure detection.
-        let written = route53.last().unwrap().answered;
-        while_it_lasts(
+        let written = route53.last_applied().unwrap().responded_at;
+        repeat_for(
             written,
-            (LEASE * 2 / 3).saturating_sub(Duration::from_secs(4)),
+            (LEASE_TTL * 2 / 3).saturating_sub(Duration::from_secs(4)),
             || {},
         );
     }
     let leader_address = fleet.node(leader).address();
-    for other in fleet.but(&[leader]) {
+    for other in fleet.all_except(&[leader]) {
         let other = fleet.node(other).address();
         if partition != Partition::IncomingOnly {
-            fleet.network().cut_one_way(leader_address, other);
+            fleet.network().partition_one_way(leader_address, other);
         }
         if partition != Partition::OutgoingOnly {
-            fleet.network().cut_one_way(other, leader_address);
+            fleet.network().partition_one_way(other, leader_address);
         }
     }
     leader
@@ -82,7 +82,7 @@ fn isolate_leader(fleet: &Fleet, route53: &Witness, partition: Partition) -> usi
 
 fn heal(fleet: &Fleet, leader: usize, partition: Partition) {
     let leader_address = fleet.node(leader).address();
-    for other in fleet.but(&[leader]) {
+    for other in fleet.all_except(&[leader]) {
         let other = fleet.node(other).address();
         if partition != Partition::IncomingOnly {
             fleet.network().heal_one_way(leader_address, other);
@@ -95,30 +95,30 @@ fn heal(fleet: &Fleet, leader: usize, partition: Partition) {
 
 /// Partitions the leader once, or ten times in `make test-long`, where every fifth partition lasts three leases.
 fn partition_repeatedly(partition: Partition) {
-    let (elastic, route53) = Elastic::start_with_route53(1, ZONE);
-    let (fleet, elastic_ip) = (&elastic.fleet, &elastic.addresses[0]);
-    let lease = LEASE.as_secs();
-    let dns = format!("dns: {{lease_ttl: {lease}s, records: [{{zone: {ZONE}, name: {NAME}}}]}}\n");
-    fleet.apply_everywhere(1, &(elastic.spec() + &dns));
-    elastic.wait_at(elastic_ip, &fleet.numbers());
+    let (elastic, route53) = ElasticIpFleet::start_with_route53(1, ZONE);
+    let (fleet, elastic_ip) = (&elastic.fleet, &elastic.allocation_ids[0]);
+    let lease = LEASE_TTL.as_secs();
+    let dns = format!("dns: {{lease_ttl: {lease}s, records: [{{zone: {ZONE}, name: {DNS_NAME}}}]}}\n");
+    fleet.apply_and_wait(1, &(elastic.spec() + &dns));
+    elastic.wait_held_by(elastic_ip, &fleet.node_numbers());
 
-    for round in 1..=if is_long() { 10 } else { 1 } {
+    for round in 1..=if is_long_run() { 10 } else { 1 } {
         let leader = isolate_leader(fleet, &route53, partition);
         let isolated = address(fleet, leader);
-        let first_write = wait_for("the successor writes", PATIENCE, || {
-            let last = route53.last().filter(|batch| batch.from != isolated);
-            last.map(|batch| batch.answered).ok_or("no write yet")
+        let first_write = wait_for("the successor writes", DNS_TIMEOUT, || {
+            let last = route53.last_applied().filter(|batch| batch.sender != isolated);
+            last.map(|batch| batch.responded_at).ok_or("no write yet")
         });
 
         let duration = if round % 5 == 0 {
-            LEASE * 3
+            LEASE_TTL * 3
         } else {
             SHORT_PARTITION
         };
         let mut holders = Vec::new();
-        while_it_lasts(first_write, duration, || {
+        repeat_for(first_write, duration, || {
             holders.extend(elastic.holder(elastic_ip));
-            while_it_lasts(Instant::now(), EC2_POLL, || {});
+            repeat_for(Instant::now(), EC2_POLL_INTERVAL, || {});
         });
         let mut later = holders.iter().skip_while(|holder| **holder == leader);
         assert!(
@@ -126,12 +126,12 @@ fn partition_repeatedly(partition: Partition) {
             "round {round}: n{leader} in {holders:?}"
         );
         let batches = route53.batches().into_iter();
-        for batch in batches.filter(|batch| batch.is_applied && batch.answered >= first_write) {
-            assert_ne!(batch.from, isolated, "round {round}: {batch:#?}");
-            for other in fleet.but(&[leader]) {
+        for batch in batches.filter(|batch| batch.is_applied && batch.responded_at >= first_write) {
+            assert_ne!(batch.sender, isolated, "round {round}: {batch:#?}");
+            for other in fleet.all_except(&[leader]) {
                 let is_kept = |published: Vec<IpAddr>| published.contains(&address(fleet, other));
                 assert!(
-                    batch.addresses(NAME).is_none_or(is_kept),
+                    batch.addresses(DNS_NAME).is_none_or(is_kept),
                     "round {round}: {batch:#?}"
                 );
             }
@@ -150,7 +150,7 @@ fn symmetric_partition_keeps_the_majority_in_service() {
 #[test]
 #[ignore = "needs root"]
 fn leader_that_cannot_send_reclaims_nothing() {
-    if is_long() {
+    if is_long_run() {
         partition_repeatedly(Partition::OutgoingOnly);
     }
 }
@@ -158,7 +158,7 @@ fn leader_that_cannot_send_reclaims_nothing() {
 #[test]
 #[ignore = "needs root"]
 fn leader_that_cannot_receive_reclaims_nothing() {
-    if is_long() {
+    if is_long_run() {
         partition_repeatedly(Partition::IncomingOnly);
     }
 }
@@ -166,7 +166,7 @@ fn leader_that_cannot_receive_reclaims_nothing() {
 #[test]
 #[ignore = "needs root"]
 fn partition_after_a_follower_restart_keeps_the_majority_in_service() {
-    if is_long() {
+    if is_long_run() {
         partition_repeatedly(Partition::AfterFollowerRestart);
     }
 }
@@ -174,7 +174,7 @@ fn partition_after_a_follower_restart_keeps_the_majority_in_service() {
 #[test]
 #[ignore = "needs root"]
 fn partition_before_a_renewal_keeps_the_majority_in_service() {
-    if is_long() {
+    if is_long_run() {
         partition_repeatedly(Partition::BeforeRenewal);
     }
 }
@@ -182,34 +182,34 @@ fn partition_before_a_renewal_keeps_the_majority_in_service() {
 #[test]
 #[ignore = "needs root"]
 fn isolated_leader_keeps_the_peer_whose_connection_breaks_first() {
-    let (elastic, route53) = Elastic::start_with_route53(1, ZONE);
+    let (elastic, route53) = ElasticIpFleet::start_with_route53(1, ZONE);
     let fleet = &elastic.fleet;
-    let dns = format!("dns: {{records: [{{zone: {ZONE}, name: {NAME}}}]}}\n");
-    fleet.apply_everywhere(1, &(elastic.spec() + &dns));
+    let dns = format!("dns: {{records: [{{zone: {ZONE}, name: {DNS_NAME}}}]}}\n");
+    fleet.apply_and_wait(1, &(elastic.spec() + &dns));
     let leader = settle(fleet, &route53);
-    let [first, second] = fleet.but(&[leader])[..] else {
+    let [first, second] = fleet.all_except(&[leader])[..] else {
         panic!("the fleet has three nodes");
     };
 
     // The leader detects a closed connection immediately, but dropped packets only after a timeout.
     fleet
         .network()
-        .cut(fleet.node(leader).address(), fleet.node(second).address());
+        .partition(fleet.node(leader).address(), fleet.node(second).address());
     let cut_at = Instant::now();
     fleet.kill_agent(first);
     fleet
         .network()
-        .cut(fleet.node(leader).address(), fleet.node(first).address());
+        .partition(fleet.node(leader).address(), fleet.node(first).address());
     fleet.node(first).start_agent();
 
     let isolated = address(fleet, leader);
-    wait_until("the successor writes", PATIENCE, || {
-        route53.last().is_some_and(|batch| batch.from != isolated)
+    wait_until("the successor writes", DNS_TIMEOUT, || {
+        route53.last_applied().is_some_and(|batch| batch.sender != isolated)
     });
     let batches = route53.batches().into_iter();
-    for batch in batches.filter(|batch| batch.from == isolated && batch.answered >= cut_at) {
+    for batch in batches.filter(|batch| batch.sender == isolated && batch.responded_at >= cut_at) {
         // Once the failure detector reports both peers, the leader cannot distinguish a partition from their failure.
-        let published = batch.addresses(NAME).unwrap_or_default();
+        let published = batch.addresses(DNS_NAME).unwrap_or_default();
         let is_kept = |number| published.contains(&address(fleet, number));
         assert!(is_kept(first) || !is_kept(second), "{batch:#?}");
     }
@@ -221,12 +221,12 @@ fn new_nodes_give_a_minority_a_quorum_only_after_the_majority_is_terminated() {
     let mut fleet = Fleet::builder().nodes(5).prepare();
     let outside = fleet.outside_address();
     let (cloud, instances) = fleet.outside().run(|| {
-        let cloud = Cloud::start_at(outside.into());
-        let group = cloud.add_group("lb");
-        let instances: Vec<_> = (0..5).map(|_| cloud.add(&group, &[])).collect();
+        let cloud = MockAws::start_at(outside.into());
+        let group = cloud.add_security_group("lb");
+        let instances: Vec<_> = (0..5).map(|_| cloud.launch_instance(&group, &[])).collect();
         (cloud, instances)
     });
-    for (number, instance) in fleet.numbers().into_iter().zip(&instances) {
+    for (number, instance) in fleet.node_numbers().into_iter().zip(&instances) {
         let settings = fleet.node_mut(number).settings_mut();
         // `hafleet init --join` writes a single seed.
         settings.seeds.truncate(if number > 3 { 1 } else { 3 });
@@ -237,7 +237,7 @@ fn new_nodes_give_a_minority_a_quorum_only_after_the_majority_is_terminated() {
         );
     }
     let wait_status = |description, condition: &dyn Fn(&hafleet_api::v1::FleetStatus) -> bool| {
-        wait_until(description, PATIENCE, || {
+        wait_until(description, DNS_TIMEOUT, || {
             fleet.status_of(1).is_ok_and(|status| condition(&status))
         });
     };
@@ -259,7 +259,7 @@ fn new_nodes_give_a_minority_a_quorum_only_after_the_majority_is_terminated() {
         .into_iter()
         .flat_map(|node| [(node, 2), (node, 3)])
     {
-        fleet.network().cut(
+        fleet.network().partition(
             fleet.node(minority).address(),
             fleet.node(majority).address(),
         );
@@ -270,19 +270,19 @@ fn new_nodes_give_a_minority_a_quorum_only_after_the_majority_is_terminated() {
         status.nodes.len() == 5 && lacks_quorum(status)
     });
     fleet.leader_among(&[1, 4, 5]);
-    let rejected = fleet.client_of(1).apply(&fleet.spec("minority"), &[]);
-    rejected.expect_code(3).expect_complaint(&["1 of 3"]);
-    if !is_long() {
+    let rejected = fleet.client_for(1).apply(&fleet.spec("minority"), &[]);
+    rejected.expect_code(3).expect_stderr(&["1 of 3"]);
+    if !is_long_run() {
         return;
     }
-    while_it_lasts(Instant::now(), LEASE, || {
+    repeat_for(Instant::now(), LEASE_TTL, || {
         assert!(lacks_quorum(&fleet.status_of(1).unwrap()));
     });
 
     (2..=3).for_each(|number| fleet.kill_agent(number));
     fleet
         .outside()
-        .run(|| cloud.remove(&[&instances[1], &instances[2]]));
+        .run(|| cloud.terminate_instances(&[&instances[1], &instances[2]]));
     wait_status("the terminated nodes are removed", &|status| {
         status.nodes.len() == 3
     });

@@ -9,31 +9,31 @@ use hafleet_api::v1;
 use hafleet_tests::{Fleet, wait_for};
 
 /// The UID of `nobody`, which exists on every machine.
-const USER: u32 = 65_534;
+const UID: u32 = 65_534;
 /// The capabilities that the unit grants, in `setpriv` syntax.
 const CAPABILITIES: &str = "+net_admin,+net_bind_service";
 /// `CAP_NET_BIND_SERVICE` is bit 10, `CAP_NET_ADMIN` bit 12 (capabilities(7)).
-const MASK: u64 = 1 << 10 | 1 << 12;
+const CAPABILITY_MASK: u64 = 1 << 10 | 1 << 12;
 
 /// Recursively changes the owner of `path` to [`UID`].
-fn give(path: &Path) {
-    chown(path, Some(USER), Some(USER)).expect("chown succeeds as root");
+fn chown_recursively(path: &Path) {
+    chown(path, Some(UID), Some(UID)).expect("chown succeeds as root");
     if path.is_dir() {
         for entry in fs::read_dir(path).expect("a directory").flatten() {
-            give(&entry.path());
+            chown_recursively(&entry.path());
         }
     }
 }
 
 /// Prepares a single-node fleet whose agent runs as [`UID`], with `haproxy_setting` added to its `[haproxy]` section.
-fn fleet(haproxy_setting: &'static str) -> Fleet {
+fn unprivileged_fleet(haproxy_setting: &'static str) -> Fleet {
     let mut fleet = Fleet::builder()
         .nodes(1)
-        .settings(move |settings| settings.haproxy.push(haproxy_setting.to_owned()))
+        .settings(move |settings| settings.haproxy_lines.push(haproxy_setting.to_owned()))
         .prepare();
     let binary = fleet.scratch().path().join("hafleet");
-    fs::copy(hafleet_tests::machine::hafleet(), &binary).expect("the binary is copied");
-    let (uid, capabilities) = (USER.to_string(), format!("-all,{CAPABILITIES}"));
+    fs::copy(hafleet_tests::host::hafleet_binary(), &binary).expect("the binary is copied");
+    let (uid, capabilities) = (UID.to_string(), format!("-all,{CAPABILITIES}"));
     let launcher = [
         "setpriv",
         "--reuid",
@@ -52,11 +52,11 @@ fn fleet(haproxy_setting: &'static str) -> Fleet {
     ];
     let settings = fleet.node_mut(1).settings_mut();
     settings.launcher = launcher.map(str::to_owned).to_vec();
-    settings.program = binary;
+    settings.binary = binary;
     let node = fleet.node(1);
-    node.settings().write();
-    give(&node.settings().home);
-    give(&node.settings().identity);
+    node.settings().write_config();
+    chown_recursively(&node.settings().home);
+    chown_recursively(&node.settings().identity_dir);
     let world_readable = fs::Permissions::from_mode(0o755);
     for directory in [fleet.scratch().path(), &fleet.scratch().path().join("pki")] {
         fs::set_permissions(directory, world_readable.clone()).expect("the permissions are set");
@@ -64,13 +64,13 @@ fn fleet(haproxy_setting: &'static str) -> Fleet {
     fleet
 }
 
-fn reported(fleet: &Fleet) -> v1::NodeDetail {
+fn node_detail(fleet: &Fleet) -> v1::NodeDetail {
     let args = ["node", "show", "n1", "--output", "json"];
     fleet.client().run(&args).expect_code(0).json()
 }
 
 /// Returns the UID and the effective capabilities of a process.
-fn standing(pid: u32) -> (u32, u64) {
+fn uid_and_capabilities(pid: u32) -> (u32, u64) {
     let status = fs::read_to_string(format!("/proc/{pid}/status")).expect("the process runs");
     let field = |name: &str| {
         let line = status.lines().find_map(|line| line.strip_prefix(name));
@@ -89,7 +89,7 @@ fn serve_and_reload(fleet: &Fleet) -> String {
     fleet.node(1).start_agent();
     fleet.wait_formed();
     let agent = fleet.node(1).agent_process();
-    assert_eq!(standing(agent.pid), (USER, MASK));
+    assert_eq!(uid_and_capabilities(agent.pid), (UID, CAPABILITY_MASK));
     // Only root can read the agent's memory and environment, not even other processes of the same user (proc(5)).
     for file in ["environ", "mem"] {
         let path = format!("/proc/{}/{file}", agent.pid);
@@ -97,12 +97,12 @@ fn serve_and_reload(fleet: &Fleet) -> String {
         assert_eq!(owner, 0, "{file}");
     }
     for marker in ["first", "second"] {
-        fleet.apply_everywhere(1, &fleet.spec_on(marker, &[80]));
+        fleet.apply_and_wait(1, &fleet.spec_on_ports(marker, &[80]));
     }
     let haproxy = fleet.node(1).haproxy();
-    assert_eq!(standing(haproxy.pid).0, USER);
+    assert_eq!(uid_and_capabilities(haproxy.pid).0, UID);
     let url = format!("http://{}/", fleet.node(1).address());
-    wait_for("port 80 is served", hafleet_tests::fleet::PATIENCE, || {
+    wait_for("port 80 is served", hafleet_tests::fleet::FLEET_TIMEOUT, || {
         let mut curl = Command::new("curl");
         curl.args(["--silent", "--include", "--max-time", "5", &url]);
         let response = fleet.outside().output(&mut curl);
@@ -111,7 +111,7 @@ fn serve_and_reload(fleet: &Fleet) -> String {
             false => Err(response),
         }
     });
-    let detail = reported(fleet);
+    let detail = node_detail(fleet);
     let reloads = detail
         .reloads
         .iter()
@@ -123,7 +123,7 @@ fn serve_and_reload(fleet: &Fleet) -> String {
 #[test]
 #[ignore = "needs root"]
 fn pass_fds_handover_works_without_root() {
-    let fleet = fleet("handover = \"pass-fds\"");
+    let fleet = unprivileged_fleet("handover = \"pass-fds\"");
     let handovers = serve_and_reload(&fleet);
     assert!(handovers.contains("pass-fds"), "{handovers}");
 }
@@ -131,7 +131,7 @@ fn pass_fds_handover_works_without_root() {
 #[test]
 #[ignore = "needs root"]
 fn drop_syn_handover_works_without_root() {
-    let fleet = fleet("handover = \"drop-syn\"");
+    let fleet = unprivileged_fleet("handover = \"drop-syn\"");
     let handovers = serve_and_reload(&fleet);
     assert!(handovers.contains("drop-syn"), "{handovers}");
 }
@@ -139,7 +139,7 @@ fn drop_syn_handover_works_without_root() {
 #[test]
 #[ignore = "needs root"]
 fn migrate_handover_works_without_root() {
-    let fleet = fleet("handover = \"migrate\"");
+    let fleet = unprivileged_fleet("handover = \"migrate\"");
     let handovers = serve_and_reload(&fleet);
     assert!(handovers.contains("migrate"), "{handovers}");
 }
@@ -147,11 +147,11 @@ fn migrate_handover_works_without_root() {
 #[test]
 #[ignore = "needs root"]
 fn request_proxied_by_a_root_haproxy_is_not_trusted_as_root() {
-    let mut fleet = fleet("handover = \"pass-fds\"");
+    let mut fleet = unprivileged_fleet("handover = \"pass-fds\"");
     let section = "[lb_agent]\ndefault_backend = \"app\"\nscope = \"node\"\n";
     let settings = fleet.node_mut(1).settings_mut();
-    settings.parts.push(section.to_owned());
-    settings.write();
+    settings.extra_sections.push(section.to_owned());
+    settings.write_config();
     fleet.node(1).start_agent();
     fleet.wait_formed();
     let address = fleet.node(1).address();
@@ -165,7 +165,7 @@ fn request_proxied_by_a_root_haproxy_is_not_trusted_as_root() {
         .arg(fleet.scratch().file("open.cfg", &config));
     let mut root_haproxy = fleet.node(1).namespace().spawn(&mut root_haproxy);
     let url = format!("http://{address}:8081/reload");
-    let rejection = wait_for("the agent responds", hafleet_tests::fleet::PATIENCE, || {
+    let rejection = wait_for("the agent responds", hafleet_tests::fleet::FLEET_TIMEOUT, || {
         let mut curl = Command::new("curl");
         curl.args(["-s", "--max-time", "5", "-H", "Host: 127.0.0.1"]);
         curl.args(["--data-binary", &config, &url]);

@@ -3,7 +3,7 @@
 use std::process::Command;
 
 use hafleet_tests::Fleet;
-use hafleet_tests::machine::{python, repository};
+use hafleet_tests::host::{python, repository_root};
 
 #[test]
 #[ignore = "needs root"]
@@ -14,7 +14,7 @@ fn generated_python_client_manages_the_fleet() {
     let fleet = Fleet::builder().start();
     let (stubs, proto) = (
         fleet.scratch().directory("stubs"),
-        repository().join("proto"),
+        repository_root().join("proto"),
     );
     let mut generate = Command::new(&python);
     generate
@@ -26,13 +26,13 @@ fn generated_python_client_manages_the_fleet() {
         .arg("--grpc_python_out")
         .arg(&stubs);
     generate.args(["hafleet/v1/admin.proto", "hafleet/v1/query.proto"]);
-    fleet.client().finish(generate).expect_code(0);
+    fleet.client().run_command(generate).expect_code(0);
 
     let client = fleet.client();
     let mut run_tests = Command::new(&python);
     run_tests
         .arg("-B")
-        .arg(repository().join("tests/python/test_admin.py"));
+        .arg(repository_root().join("tests/python/test_admin.py"));
     run_tests
         .env("STUBS", &stubs)
         .env("ENDPOINTS", client.endpoints.join(","));
@@ -43,7 +43,7 @@ fn generated_python_client_manages_the_fleet() {
     run_tests
         .env("SPEC", fleet.spec("first"))
         .env("OTHER_SPEC", fleet.spec("second"));
-    let finished = client.finish(run_tests).expect_code(0);
+    let finished = client.run_command(run_tests).expect_code(0);
     assert!(finished.stderr.contains("Ran 10 tests"), "{finished}");
     fleet.wait_served("second");
 }

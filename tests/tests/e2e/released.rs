@@ -6,18 +6,18 @@ use std::time::Duration;
 
 use hafleet_model::Spec;
 use hafleet_model::report::Capability;
-use hafleet_tests::machine::hafleet;
-use hafleet_tests::released::answers::{Answer, Exchange, Likeness, lacks};
-use hafleet_tests::released::fleet::{ARCHIVE, OldFleet};
+use hafleet_tests::host::hafleet_binary;
+use hafleet_tests::released::responses::{RecordedCommand, RecordedExchange, MatchMode, incompatibilities};
+use hafleet_tests::released::fleet::{FLEET_ARCHIVE, RestoredFleet};
 use hafleet_tests::released::{Release, command_line, protocol, schema};
 use hafleet_tests::{wait_for, wait_until};
 
 /// The time that an upgraded fleet may take to reproduce a recorded response.
-const SETTLING: Duration = Duration::from_secs(20);
+const SETTLE_TIMEOUT: Duration = Duration::from_secs(20);
 
 #[test]
 fn protocol_is_backward_compatible() {
-    let current = protocol::offered();
+    let current = protocol::protocol_lines();
     for release in Release::all() {
         let released = release.lines("protocol.txt");
         let removed: Vec<_> = released.difference(&current).collect();
@@ -27,10 +27,10 @@ fn protocol_is_backward_compatible() {
 
 #[test]
 fn spec_schema_is_backward_compatible() {
-    let current = schema::offered(&Spec::json_schema());
+    let current = schema::schema_lines(&Spec::json_schema());
     for release in Release::all() {
         let released = release.lines("spec.txt");
-        let broken = schema::broken(&released, &current);
+        let broken = schema::breaking_changes(&released, &current);
         assert_eq!(broken, Vec::<&String>::new(), "since {}", release.name());
     }
 }
@@ -49,7 +49,7 @@ fn covers(field: &str, line: &str) -> bool {
 
 #[test]
 fn every_spec_field_unknown_to_a_release_has_a_capability() {
-    let today = schema::offered(&Spec::json_schema());
+    let today = schema::schema_lines(&Spec::json_schema());
     for release in Release::all() {
         let released = release.lines("spec.txt");
         // A release lacks a capability if it knows none of its fields. So a new field cannot hide in the list of a released one.
@@ -82,20 +82,20 @@ fn every_spec_field_unknown_to_a_release_has_a_capability() {
 /// `make keep-release` records these command lines, and needs a valid example for every argument.
 #[test]
 fn command_lines_to_be_recorded_all_parse() {
-    let lines = command_line::offered(&hafleet());
+    let lines = command_line::accepted_command_lines(&hafleet_binary());
     let rejected = lines.iter().filter(|line| {
         let args = line.split(' ').take_while(|arg| *arg != "--");
-        let output = Command::new(hafleet()).args(args).arg("--help").output();
+        let output = Command::new(hafleet_binary()).args(args).arg("--help").output();
         !output.expect("the binary starts").status.success()
     });
     assert_eq!(rejected.collect::<Vec<_>>(), Vec::<&String>::new());
 }
 
 /// Waits until `fleet` responds as `release` did.
-fn expect_recorded_answers(fleet: &OldFleet, release: &Release) {
-    let differences_from = |released: &Answer, likeness| {
-        let current = fleet.ask(&released.command);
-        let mut differences = lacks(&current.answer, &released.answer, likeness);
+fn expect_recorded_responses(fleet: &RestoredFleet, release: &Release) {
+    let differences_from = |released: &RecordedCommand, likeness| {
+        let current = fleet.record_command(&released.command);
+        let mut differences = incompatibilities(&current.answer, &released.answer, likeness);
         if current.exit_status != released.exit_status {
             let (current, released) = (current.exit_status, released.exit_status);
             differences.push(format!("the exit status is {current}, but was {released}"));
@@ -103,13 +103,13 @@ fn expect_recorded_answers(fleet: &OldFleet, release: &Release) {
         differences
     };
     for (file, likeness) in [
-        ("stored.json", Likeness::Values),
-        ("answers.json", Likeness::Form),
+        ("stored.json", MatchMode::Values),
+        ("answers.json", MatchMode::Types),
     ] {
-        for recorded in release.json::<Vec<Answer>>(file) {
+        for recorded in release.json::<Vec<RecordedCommand>>(file) {
             let description = format!("{}: {}", release.name(), recorded.command.join(" "));
             // Node states take a moment to spread by gossip.
-            wait_for(&description, SETTLING, || match differences_from(&recorded, likeness) {
+            wait_for(&description, SETTLE_TIMEOUT, || match differences_from(&recorded, likeness) {
                 none if none.is_empty() => Ok(()),
                 differences => Err(differences.join("\n")),
             });
@@ -121,15 +121,15 @@ fn expect_recorded_answers(fleet: &OldFleet, release: &Release) {
 #[ignore = "needs root"]
 fn stored_state_of_each_release_survives_an_upgrade() {
     for release in Release::all() {
-        let fleet = OldFleet::start(&release, release.last_write());
-        expect_recorded_answers(&fleet, &release);
+        let fleet = RestoredFleet::start(&release, release.last_write());
+        expect_recorded_responses(&fleet, &release);
         let certificate = fleet.directory().join("lb1/data/haproxy/certificates/www");
-        wait_until("the certificate is decrypted", SETTLING, || certificate.is_file());
-        for exchange in release.json::<Vec<Exchange>>("lb-agent.json") {
+        wait_until("the certificate is decrypted", SETTLE_TIMEOUT, || certificate.is_file());
+        for exchange in release.json::<Vec<RecordedExchange>>("lb-agent.json") {
             let description = format!("{}: {} {}", release.name(), exchange.method, exchange.path);
-            wait_for(&description, SETTLING, || {
-                let current = fleet.send(&exchange);
-                let differences = lacks(&current.answer, &exchange.answer, exchange.likeness());
+            wait_for(&description, SETTLE_TIMEOUT, || {
+                let current = fleet.replay(&exchange);
+                let differences = incompatibilities(&current.answer, &exchange.answer, exchange.match_mode());
                 match current.status == exchange.status && differences.is_empty() {
                     true => Ok(()),
                     false => Err(format!("{current:?} lacks {differences:?} of {exchange:?}")),
@@ -144,17 +144,17 @@ fn stored_state_of_each_release_survives_an_upgrade() {
 fn files_blocks_vip_acme_and_paused_rollout_survive_an_upgrade() {
     let releases = Release::all().into_iter().map(|release| release.extended());
     let releases: Vec<_> = releases
-        .filter(|release| release.path(ARCHIVE).is_file())
+        .filter(|release| release.path(FLEET_ARCHIVE).is_file())
         .collect();
     assert!(!releases.is_empty());
     for release in releases {
-        let fleet = OldFleet::start(&release, release.last_write());
-        expect_recorded_answers(&fleet, &release);
+        let fleet = RestoredFleet::start(&release, release.last_write());
+        expect_recorded_responses(&fleet, &release);
         let expect_response = |source: &str, url: &str, format: &str, expected: &str| {
             let arguments = ["--interface", source, "-o/dev/null", "-w", format, url];
             wait_for(
                 &format!("{url} from {source}: {expected}"),
-                SETTLING,
+                SETTLE_TIMEOUT,
                 || {
                     let output = fleet.curl(&arguments);
                     output.contains(expected).then_some(()).ok_or(output)
@@ -178,7 +178,7 @@ fn files_blocks_vip_acme_and_paused_rollout_survive_an_upgrade() {
                 .directory()
                 .join(name)
                 .join("data/vrrp/keepalived.conf");
-            wait_until("keepalived is given the VIP", SETTLING, || {
+            wait_until("keepalived is given the VIP", SETTLE_TIMEOUT, || {
                 std::fs::read_to_string(&config).is_ok_and(|text| text.contains("192.0.2.20"))
             });
         }

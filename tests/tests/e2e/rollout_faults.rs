@@ -4,35 +4,35 @@
 use std::time::{Duration, Instant};
 
 use hafleet_api::v1;
-use hafleet_tests::deadline::while_it_lasts;
-use hafleet_tests::fleet::PATIENCE;
-use hafleet_tests::load::{Load, Plan};
-use hafleet_tests::machine::previous_hafleet;
-use hafleet_tests::spec::MARKER;
-use hafleet_tests::{Fleet, is_long, wait_for};
+use hafleet_tests::deadline::repeat_for;
+use hafleet_tests::fleet::FLEET_TIMEOUT;
+use hafleet_tests::load::{Load, LoadPlan};
+use hafleet_tests::host::previous_hafleet;
+use hafleet_tests::spec::MARKER_HEADER;
+use hafleet_tests::{Fleet, is_long_run, wait_for};
 
 fn rounds() -> u32 {
-    if is_long() { 20 } else { 1 }
+    if is_long_run() { 20 } else { 1 }
 }
 
 fn load(fleet: &Fleet, numbers: &[usize]) -> Load {
-    let targets = numbers.iter().map(|number| fleet.node(*number).traffic());
+    let targets = numbers.iter().map(|number| fleet.node(*number).traffic_address());
     let targets = targets.collect();
-    Load::start(fleet.outside(), Plan { targets, rate: 100 })
+    Load::start(fleet.outside(), LoadPlan { targets, rate: 100 })
 }
 
 /// Returns the marker in the response of node `number`.
-fn marker(fleet: &Fleet, number: usize) -> String {
-    let response = fleet.ask(number);
+fn served_marker(fleet: &Fleet, number: usize) -> String {
+    let response = fleet.http_get(number);
     let response = response.unwrap_or_else(|error| panic!("node {number} does not respond: {error:?}"));
-    response.header(MARKER).unwrap_or_default().to_owned()
+    response.header(MARKER_HEADER).unwrap_or_default().to_owned()
 }
 
 /// Starts a canary with `marker` on node `canary`, retrying across leader changes.
-fn try_on(fleet: &Fleet, canary: usize, marker: &str, extra_args: &[&str]) {
+fn start_canary(fleet: &Fleet, canary: usize, marker: &str, extra_args: &[&str]) {
     let (id, spec) = (fleet.node(canary).id().to_owned(), fleet.spec(marker));
     let args = [&["--nodes", &id], extra_args].concat();
-    wait_for("the canary starts", PATIENCE, || {
+    wait_for("the canary starts", FLEET_TIMEOUT, || {
         let applied = fleet.client().apply(&spec, &args);
         (applied.code == Some(0)).then_some(()).ok_or(applied)
     });
@@ -40,13 +40,13 @@ fn try_on(fleet: &Fleet, canary: usize, marker: &str, extra_args: &[&str]) {
 }
 
 /// Forces an election if node `old` is the leader.
-fn follow(fleet: &Fleet, old: usize) {
+fn ensure_follower(fleet: &Fleet, old: usize) {
     if fleet.leader() != old {
         return;
     }
     fleet.kill_agent(old);
-    fleet.leader_among(&fleet.but(&[old]));
-    fleet.restart(old);
+    fleet.leader_among(&fleet.all_except(&[old]));
+    fleet.restart_agent(old);
     fleet.wait_formed();
 }
 
@@ -58,53 +58,53 @@ fn canary_loses_no_requests_under_crashes_and_partitions() {
     let old = 4;
     let fleet = Fleet::builder().nodes(4).settings(move |settings| {
         if let Some(previous) = previous.as_ref().filter(|_| settings.id == "n4") {
-            settings.program.clone_from(previous);
+            settings.binary.clone_from(previous);
         }
     });
     let fleet = fleet.start();
-    follow(&fleet, old);
-    fleet.apply_everywhere(1, &fleet.spec("base"));
-    fleet.authority().person("bob", "admin");
-    let load = load(&fleet, &fleet.numbers());
+    ensure_follower(&fleet, old);
+    fleet.apply_and_wait(1, &fleet.spec("base"));
+    fleet.ca().issue_user("bob", "admin");
+    let load = load(&fleet, &fleet.node_numbers());
     let mut base = "base".to_owned();
     for round in 0..rounds() {
         let candidate = format!("tried-{round}");
         let leader = fleet.leader();
-        let canary = fleet.but(&[leader, old])[0];
-        let others = fleet.but(&[canary]);
+        let canary = fleet.all_except(&[leader, old])[0];
+        let others = fleet.all_except(&[canary]);
         let assert_stable_for = |duration| {
-            while_it_lasts(Instant::now(), duration, || {
+            repeat_for(Instant::now(), duration, || {
                 for other in &others {
-                    assert_eq!(marker(&fleet, *other), base, "node {other}, round {round}");
+                    assert_eq!(served_marker(&fleet, *other), base, "node {other}, round {round}");
                 }
-                let served = marker(&fleet, canary);
+                let served = served_marker(&fleet, canary);
                 assert!(served == candidate || served == base, "{served}, round {round}");
             });
         };
-        try_on(&fleet, canary, &candidate, &[]);
+        start_canary(&fleet, canary, &candidate, &[]);
 
         fleet.kill_agent(leader);
-        let new_leader = fleet.leader_among(&fleet.but(&[leader]));
+        let new_leader = fleet.leader_among(&fleet.all_except(&[leader]));
         assert_stable_for(Duration::from_secs(1));
         assert_eq!(
-            marker(&fleet, canary),
+            served_marker(&fleet, canary),
             candidate,
             "n{new_leader} leads, round {round}"
         );
-        fleet.restart(leader);
+        fleet.restart_agent(leader);
 
-        fleet.cut(canary);
-        fleet.restart(canary);
+        fleet.partition(canary);
+        fleet.restart_agent(canary);
         assert_stable_for(Duration::from_secs(2));
         fleet.heal(canary);
         fleet.wait_formed();
-        follow(&fleet, old);
+        ensure_follower(&fleet, old);
         assert_stable_for(Duration::from_secs(1));
-        assert_eq!(marker(&fleet, canary), candidate, "round {round}");
+        assert_eq!(served_marker(&fleet, canary), candidate, "round {round}");
 
         // Another user's spec replaces both the spec and the candidate, and is not lost as a conflict.
         let next = format!("next-{round}");
-        let bob = fleet.client_as("bob", &fleet.numbers());
+        let bob = fleet.client_as("bob", &fleet.node_numbers());
         let applied = bob.apply(&fleet.spec(&next), &["--wait", "60s"]);
         let applied = applied.expect_code(0);
         assert!(
@@ -115,7 +115,7 @@ fn canary_loses_no_requests_under_crashes_and_partitions() {
         base = next;
         eprintln!("round {round} finished");
     }
-    load.stop_whole();
+    load.stop_expecting_no_errors();
     let history = fleet.client().run(&["spec", "history", "--output", "json"]);
     let history: v1::ListSpecHistoryResponse = history.expect_code(0).json();
     assert_eq!(history.conflicts, Vec::new());
@@ -126,27 +126,27 @@ fn canary_loses_no_requests_under_crashes_and_partitions() {
 #[ignore = "needs root"]
 fn two_node_fleet_survives_losing_its_canary() {
     let fleet = Fleet::builder().nodes(2).start();
-    fleet.apply_everywhere(1, &fleet.spec("base"));
+    fleet.apply_and_wait(1, &fleet.spec("base"));
     for round in 0..rounds() {
         let leader = fleet.leader();
-        let canary = fleet.but(&[leader])[0];
+        let canary = fleet.all_except(&[leader])[0];
         let load = load(&fleet, &[leader]);
         let candidate = format!("tried-{round}");
         let started = Instant::now();
-        try_on(&fleet, canary, &candidate, &["--for", "8s"]);
+        start_canary(&fleet, canary, &candidate, &["--for", "8s"]);
         match round % 2 {
-            0 => fleet.cut_off(canary),
+            0 => fleet.isolate(canary),
             _ => fleet.kill_agent(canary),
         }
-        while_it_lasts(started, Duration::from_secs(10), || {
+        repeat_for(started, Duration::from_secs(10), || {
             fleet.assert_serves(leader, "base");
         });
         match round % 2 {
-            0 => fleet.rejoin(canary),
-            _ => fleet.restart(canary),
+            0 => fleet.reconnect(canary),
+            _ => fleet.restart_agent(canary),
         }
         fleet.wait_served_by(&[canary], "base");
         fleet.wait_formed();
-        load.stop_whole();
+        load.stop_expecting_no_errors();
     }
 }

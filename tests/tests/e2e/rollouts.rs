@@ -4,35 +4,35 @@ use std::process::Command;
 use std::time::{Duration, Instant};
 
 use hafleet_api::v1;
-use hafleet_tests::deadline::while_it_lasts;
-use hafleet_tests::fleet::PATIENCE;
-use hafleet_tests::load::{Load, Plan};
-use hafleet_tests::spec::{MARKER, marked};
+use hafleet_tests::deadline::repeat_for;
+use hafleet_tests::fleet::FLEET_TIMEOUT;
+use hafleet_tests::load::{Load, LoadPlan};
+use hafleet_tests::spec::{MARKER_HEADER, marked_spec};
 use hafleet_tests::{Fleet, wait_for};
 
 /// Starts a three-node fleet that serves `first`. Returns it with a follower to use as the canary, and the other nodes.
 fn serving() -> (Fleet, usize, Vec<usize>) {
     let fleet = Fleet::builder().settings(|settings| {
         let section = "[http]\nlisten = \"127.0.0.1:7443\"\n";
-        settings.parts.push(section.to_owned());
+        settings.extra_sections.push(section.to_owned());
     });
     let fleet = fleet.start();
-    fleet.apply_everywhere(1, &fleet.spec("first"));
+    fleet.apply_and_wait(1, &fleet.spec("first"));
     fleet.wait_served("first");
     let canary = fleet.follower();
-    let others = fleet.but(&[canary]);
+    let others = fleet.all_except(&[canary]);
     (fleet, canary, others)
 }
 
 fn load(fleet: &Fleet, numbers: &[usize]) -> Load {
-    let targets = numbers.iter().map(|number| fleet.node(*number).traffic());
+    let targets = numbers.iter().map(|number| fleet.node(*number).traffic_address());
     let targets = targets.collect();
-    Load::start(fleet.outside(), Plan { targets, rate: 100 })
+    Load::start(fleet.outside(), LoadPlan { targets, rate: 100 })
 }
 
 /// Asserts that node `number` serves the spec with `marker` for two seconds.
-fn stays(fleet: &Fleet, number: usize, marker: &str) {
-    while_it_lasts(Instant::now(), Duration::from_secs(2), || {
+fn assert_keeps_serving(fleet: &Fleet, number: usize, marker: &str) {
+    repeat_for(Instant::now(), Duration::from_secs(2), || {
         fleet.assert_serves(number, marker);
     });
 }
@@ -50,11 +50,11 @@ fn candidate_runs_on_the_canary_until_promoted() {
     let load = load(&fleet, &others);
 
     // No server listens on this port, which affects only the canary's clients.
-    let bad = marked("bad", &[(fleet.outside_address(), 9).into()]);
+    let bad = marked_spec("bad", &[(fleet.outside_address(), 9).into()]);
     let applied = fleet.client().apply(&bad, &["--nodes", &id, "-m", "a try"]);
     let applied = applied.expect_code(0);
     assert!(applied.stdout.contains(&id), "{applied}");
-    assert!(fleet.ask(canary).is_err());
+    assert!(fleet.http_get(canary).is_err());
     for other in &others {
         fleet.assert_serves(*other, "first");
     }
@@ -123,7 +123,7 @@ fn regression_is_rolled_back_without_affecting_other_nodes() {
     assert_eq!(outcome.failed(), 0, "{outcome}");
 
     let canary_load = load(&fleet, &[canary]);
-    let bad = marked("bad", &[(fleet.outside_address(), 9).into()]);
+    let bad = marked_spec("bad", &[(fleet.outside_address(), 9).into()]);
     let args = ["--nodes", &id, "--wait", "60s"];
     let applied = fleet.client().apply(&bad, &args).expect_code(1);
     assert!(applied.stderr.contains("rolled back: "), "{applied}");
@@ -159,27 +159,27 @@ fn canary_expires_while_partitioned_and_without_a_leader() {
     let spec = fleet.spec("second");
     fleet.client().apply(&spec, &args).expect_code(0);
     fleet.assert_serves(canary, "second");
-    fleet.cut(canary);
+    fleet.partition(canary);
     let leader = fleet.leader_among(&others);
     fleet.kill_agent(leader);
-    wait_for("the canary expires", PATIENCE, || {
-        match fleet.ask(canary) {
-            Ok(response) if response.header(MARKER) == Some("first") => Ok(()),
+    wait_for("the canary expires", FLEET_TIMEOUT, || {
+        match fleet.http_get(canary) {
+            Ok(response) if response.header(MARKER_HEADER) == Some("first") => Ok(()),
             response => Err(format!("{response:?}")),
         }
     });
     fleet.heal(canary);
-    fleet.restart(leader);
+    fleet.restart_agent(leader);
     fleet.wait_formed();
     // The next leader removes the canary from the overrides.
-    wait_for("the expiry is recorded", PATIENCE, || {
+    wait_for("the expiry is recorded", FLEET_TIMEOUT, || {
         let response = rollout(&fleet);
         match response.taken_back {
             Some(last) if last.reason == "its time was over" => Ok(()),
             last => Err(format!("{last:?}")),
         }
     });
-    stays(&fleet, canary, "first");
+    assert_keeps_serving(&fleet, canary, "first");
 }
 
 #[test]
@@ -212,7 +212,7 @@ fn new_spec_ends_the_canary_permanently_and_names_its_author() {
         .apply(&first, &["--wait", "30s"])
         .expect_code(0);
     fleet.wait_served("first");
-    stays(&fleet, canary, "first");
+    assert_keeps_serving(&fleet, canary, "first");
     assert_eq!(rollout(&fleet).rollout, None);
 
     // A spec that HAProxy rejects never reaches a canary.
@@ -231,12 +231,12 @@ fn edits_apply_to_the_candidate_or_end_the_canary() {
     let (fleet, canary, others) = serving();
     let id = fleet.node(canary).id().to_owned();
     let servers = fleet.start_servers(8101..=8104);
-    let first = marked("first", &[servers[0].address()]);
-    fleet.apply_everywhere(1, &first);
-    let load = load(&fleet, &fleet.numbers());
+    let first = marked_spec("first", &[servers[0].address()]);
+    fleet.apply_and_wait(1, &first);
+    let load = load(&fleet, &fleet.node_numbers());
 
     let marker = "%[str(site),map(marker.map)]";
-    let second = marked(marker, &[servers[0].address()]);
+    let second = marked_spec(marker, &[servers[0].address()]);
     let second = format!("{second}files:\n  marker.map: |\n    site second\n");
     let nodes = ["--nodes", &id];
     fleet.client().apply(&second, &nodes).expect_code(0);
@@ -245,14 +245,14 @@ fn edits_apply_to_the_candidate_or_end_the_canary() {
     std::thread::scope(|scope| {
         for (number, server) in servers.iter().enumerate().skip(1) {
             let (path, address) = (format!("app/n{number}"), server.address().to_string());
-            let client = fleet.client_of(number);
+            let client = fleet.client_for(number);
             scope.spawn(move || {
                 let add = ["server", "add", &path, &address];
                 client.run(&add).expect_code(0);
             });
         }
     });
-    fleet.wait_served_from(&fleet.numbers(), &servers);
+    fleet.wait_routes_to(&fleet.node_numbers(), &servers);
     fleet.assert_serves(canary, "second");
     assert_eq!(fleet.node(canary).haproxy().pid, pid, "the canary was reloaded");
 
@@ -268,9 +268,9 @@ fn edits_apply_to_the_candidate_or_end_the_canary() {
     let promote = ["rollout", "promote", "--wait", "30s"];
     fleet.client().run(&promote).expect_code(0);
     fleet.wait_served("third");
-    fleet.wait_served_from(&fleet.numbers(), &servers);
+    fleet.wait_routes_to(&fleet.node_numbers(), &servers);
 
-    let renamed = marked("fourth", &[servers[0].address()]);
+    let renamed = marked_spec("fourth", &[servers[0].address()]);
     let renamed = renamed.replace(" app\n", " shop\n");
     fleet.client().apply(&renamed, &nodes).expect_code(0);
     fleet.assert_serves(canary, "fourth");
@@ -283,5 +283,5 @@ fn edits_apply_to_the_candidate_or_end_the_canary() {
     fleet.wait_served_by(&[canary], "third");
     let last = rollout(&fleet).taken_back.unwrap_or_default();
     assert!(last.reason.contains("set server app/n3"), "{last:?}");
-    load.stop_whole();
+    load.stop_expecting_no_errors();
 }

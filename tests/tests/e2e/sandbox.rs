@@ -6,21 +6,21 @@ use std::path::Path;
 use std::process::Command;
 
 use hafleet_api::v1;
-use hafleet_haproxy::sandbox::Layers;
+use hafleet_haproxy::sandbox::SandboxLayers;
 use hafleet_haproxy::{Proxy, Sandbox, Settings as ProxySettings};
 use hafleet_model::NodeId;
 use hafleet_model::report::NodeContext;
 use hafleet_model::spec::load;
 use hafleet_tests::Fleet;
-use hafleet_tests::certificate::Certificate;
-use hafleet_tests::client::{Client, Finished};
-use hafleet_tests::machine::hafleet;
+use hafleet_tests::certificate::TestCertificate;
+use hafleet_tests::client::{CliClient, CommandOutput};
+use hafleet_tests::host::hafleet_binary;
 use hafleet_tests::namespace::Namespace;
-use hafleet_tests::scratch::Scratch;
+use hafleet_tests::scratch::ScratchDir;
 
 /// Runs `hafleet` locally without a fleet, with `NOTIFY_SOCKET` set as for a systemd service.
-fn here(scratch: &Scratch, args: &[&str]) -> Finished {
-    let client = Client {
+fn run_locally(scratch: &ScratchDir, args: &[&str]) -> CommandOutput {
+    let client = CliClient {
         namespace: None,
         endpoints: Vec::new(),
         identity: None,
@@ -31,18 +31,18 @@ fn here(scratch: &Scratch, args: &[&str]) -> Finished {
     })
 }
 
-fn plain(path: &Path) -> &str {
+fn path_str(path: &Path) -> &str {
     path.to_str().expect("a UTF-8 path")
 }
 
 /// Checks `spec` with the local HAProxy.
-fn check(scratch: &Scratch, spec: &str) -> Finished {
+fn check(scratch: &ScratchDir, spec: &str) -> CommandOutput {
     let file = scratch.file("spec.yaml", spec);
-    here(scratch, &["spec", "check", plain(&file)])
+    run_locally(scratch, &["spec", "check", path_str(&file)])
 }
 
 /// Returns a Lua script that attempts file, process and environment access, and reports the results in an error.
-fn curious(directory: &Path) -> String {
+fn probe_script(directory: &Path) -> String {
     let attempts = [
         ("make", "io.open(dir .. '/marker', 'w')"),
         ("append", "io.open(dir .. '/there', 'a')"),
@@ -66,17 +66,17 @@ fn curious(directory: &Path) -> String {
 
 #[test]
 fn lua_in_a_check_can_read_but_has_no_side_effects() {
-    let scratch = Scratch::new();
+    let scratch = ScratchDir::new();
     let existing_file = scratch.path().join("there");
     fs::write(&existing_file, "as it was").expect("a file");
-    let script = scratch.file("curious.lua", &curious(scratch.path()));
+    let script = scratch.file("curious.lua", &probe_script(scratch.path()));
     let spec = format!(
         "version: 1\nglobal: {{raw: ['lua-load {}']}}\n",
         script.display()
     );
     let finished = check(&scratch, &spec).expect_code(2);
     let expected = "make=false append=false remove=false rename=false start=false run=false read=true variable=true notify=false";
-    finished.expect_complaint(&["global.raw[0]", expected]);
+    finished.expect_stderr(&["global.raw[0]", expected]);
     assert!(!scratch.path().join("marker").exists());
     assert_eq!(
         fs::read_to_string(&existing_file).expect("the file still exists"),
@@ -86,10 +86,10 @@ fn lua_in_a_check_can_read_but_has_no_side_effects() {
 
 #[test]
 fn all_sandbox_layers_are_available() {
-    let layers = Sandbox::of(hafleet())
+    let layers = Sandbox::with_executable(hafleet_binary())
         .layers()
         .expect("the sandbox reports its layers");
-    let all = Layers {
+    let all = SandboxLayers {
         files: true,
         calls: true,
     };
@@ -98,7 +98,7 @@ fn all_sandbox_layers_are_available() {
 
 #[test]
 fn admin_check_reads_referenced_files() {
-    let scratch = Scratch::new();
+    let scratch = ScratchDir::new();
     let response = "HTTP/1.0 503 No\r\ncontent-length: 0\r\n\r\n";
     let error_file = scratch.file("503.http", response);
     let map = scratch.file("hosts.map", "a.example app\n");
@@ -126,19 +126,19 @@ fn admin_check_reads_referenced_files() {
 
 #[test]
 fn template_limits_are_enforced_and_named() {
-    let scratch = Scratch::new();
+    let scratch = ScratchDir::new();
     let doubled = "{% set ns = namespace(s='xxxxxxxxxx') %}{% for i in range(40) %}{% set ns.s = ns.s ~ ns.s %}{% endfor %}{{ ns.s }}";
     let deep = format!("{{{{ 1{} }}}}", "+1".repeat(1_000_000));
     let endless = "{% for a in range(9999) %}{% for b in range(9999) %}{% endfor %}{% endfor %}";
     for template in [doubled, &deep, endless] {
         let template = serde_json::Value::from(template);
         let file = scratch.file("spec.yaml", &format!("version: 1\ntemplate: {template}\n"));
-        let finished = here(&scratch, &["render", plain(&file)]).expect_code(2);
-        finished.expect_complaint(&["template", "the limit"]);
+        let finished = run_locally(&scratch, &["render", path_str(&file)]).expect_code(2);
+        finished.expect_stderr(&["template", "the limit"]);
     }
 }
 
-fn node(home: &Path) -> NodeContext {
+fn node_context(home: &Path) -> NodeContext {
     NodeContext {
         fleet: "shop".into(),
         id: NodeId::new("lb1").expect("a name"),
@@ -152,11 +152,11 @@ fn node(home: &Path) -> NodeContext {
 #[ignore = "needs root"]
 fn diagnostics_are_the_same_with_and_without_the_sandbox() {
     // An empty network namespace keeps lookups of nonexistent names from reaching a real resolver.
-    Namespace::new("same").run(compare);
+    Namespace::new("same").run(compare_diagnostics);
 }
 
-fn compare() {
-    let scratch = Scratch::new();
+fn compare_diagnostics() {
+    let scratch = ScratchDir::new();
     let runtime = tokio::runtime::Builder::new_multi_thread()
         .enable_all()
         .build()
@@ -179,9 +179,9 @@ fn compare() {
             );
             let spec = load(&text).expect("a spec").spec;
             let mut results = Vec::new();
-            for sandbox in [Sandbox::none(), Sandbox::of(hafleet())] {
+            for sandbox in [Sandbox::none(), Sandbox::with_executable(hafleet_binary())] {
                 let home = scratch.directory(&format!("home{number}"));
-                let settings = ProxySettings::new(node(&home), &home, home.join("run"), sandbox);
+                let settings = ProxySettings::new(node_context(&home), &home, home.join("run"), sandbox);
                 let proxy = Proxy::open(settings).await.expect("the proxy opens");
                 let rendered = proxy.render(&spec).expect("a configuration");
                 results.push(match proxy.check(&rendered).await {
@@ -197,7 +197,7 @@ fn compare() {
 
 /// Serves DNS queries for A records (RFC 1035). Names that end in `gone` get NXDOMAIN, and all others resolve to
 /// 127.0.0.9.
-fn answer_all(socket: &UdpSocket) {
+fn serve_dns(socket: &UdpSocket) {
     let mut packet = [0; 512];
     while let Ok((length, from)) = socket.recv_from(&mut packet) {
         let question = &packet[12..length];
@@ -221,10 +221,10 @@ fn answer_all(socket: &UdpSocket) {
 #[test]
 #[ignore = "needs root"]
 fn host_names_resolve_although_the_sandbox_has_no_network() {
-    let scratch = Scratch::new();
+    let scratch = ScratchDir::new();
     let namespace = Namespace::new("names");
     let socket = namespace.run(|| UdpSocket::bind("127.0.0.1:53").expect("a free port"));
-    std::thread::spawn(move || answer_all(&socket));
+    std::thread::spawn(move || serve_dns(&socket));
     let resolver = scratch.file(
         "resolv.conf",
         "nameserver 127.0.0.1\noptions attempts:1 timeout:1\n",
@@ -237,7 +237,7 @@ fn host_names_resolve_although_the_sandbox_has_no_network() {
              listen web\n      bind 127.0.0.1:1\n      server app {server}:80\n"
         );
         let file = scratch.file("spec.yaml", &spec);
-        let client = Client {
+        let client = CliClient {
             namespace: Some(&namespace),
             endpoints: Vec::new(),
             identity: None,
@@ -246,32 +246,32 @@ fn host_names_resolve_although_the_sandbox_has_no_network() {
         let mut command = Command::new("unshare");
         let script = "mount --bind \"$1\" /etc/resolv.conf && shift && exec \"$@\"";
         command.args(["--mount", "sh", "-c", script, "sh"]);
-        command.arg(&resolver).arg(hafleet());
+        command.arg(&resolver).arg(hafleet_binary());
         command.args(["spec", "check"]).arg(file);
-        client.finish(command)
+        client.run_command(command)
     };
     let resolved = check("app.example").expect_code(0);
     assert!(!resolved.stdout.contains("address"), "{resolved}");
     let expected = "could not resolve address 'app.gone'";
-    check("app.gone").expect_refusal(2, &[expected]);
+    check("app.gone").expect_failure(2, &[expected]);
 }
 
 /// Starts a single-node fleet with the viewer `vic`.
-fn watched() -> Fleet {
+fn fleet_with_viewer() -> Fleet {
     let fleet = Fleet::builder().nodes(1).start();
-    fleet.authority().person("vic", "viewer");
+    fleet.ca().issue_user("vic", "viewer");
     fleet
 }
 
 #[test]
 #[ignore = "needs root"]
 fn viewer_may_check_only_raw_lines_of_the_current_spec() {
-    let fleet = watched();
+    let fleet = fleet_with_viewer();
     let scratch = fleet.scratch();
     let check = |user: &str, spec: &str| {
         let file = scratch.file("proposed.yaml", spec);
         let client = fleet.client_as(user, &[1]);
-        client.run(&["spec", "check", plain(&file)])
+        client.run(&["spec", "check", path_str(&file)])
     };
     let list = scratch.file("friends.lst", "192.0.2.1\n");
     let spec = fleet.spec("first");
@@ -282,19 +282,19 @@ fn viewer_may_check_only_raw_lines_of_the_current_spec() {
     let spec = spec.replace("    raw:\n", &raw);
     fleet.apply(1, &spec);
 
-    let script = scratch.file("curious.lua", &curious(scratch.path()));
+    let script = scratch.file("curious.lua", &probe_script(scratch.path()));
     let with_lua = format!("{spec}global: {{raw: ['lua-load {}']}}\n", script.display());
     let rejected = check("vic", &with_lua).expect_code(2);
-    rejected.expect_complaint(&["global.raw[0]", "lua-load", "the role admin"]);
-    check("ada", &with_lua).expect_refusal(2, &["told: make=false"]);
+    rejected.expect_stderr(&["global.raw[0]", "lua-load", "the role admin"]);
+    check("ada", &with_lua).expect_failure(2, &["told: make=false"]);
 
     // A viewer may keep the current spec's raw lines, with the files that they reference, and change everything else.
     check("vic", &spec.replace("8080", "8081")).expect_code(0);
     fs::write(&list, "a-word-of-ours\n").expect("a file");
-    check("ada", &spec).expect_refusal(2, &["a-word-of-ours"]);
+    check("ada", &spec).expect_failure(2, &["a-word-of-ours"]);
     let redacted = check("vic", &spec).expect_code(2);
     assert!(!redacted.stderr.contains("a-word-of-ours"), "{redacted}");
-    redacted.expect_complaint(&["frontends[0].raw[0]", "…"]);
+    redacted.expect_stderr(&["frontends[0].raw[0]", "…"]);
 
     let audit = fleet
         .client()
@@ -312,18 +312,18 @@ fn viewer_may_check_only_raw_lines_of_the_current_spec() {
 #[test]
 #[ignore = "needs root"]
 fn spec_cannot_read_agent_secrets_or_crash_the_agent() {
-    let fleet = watched();
+    let fleet = fleet_with_viewer();
     let (scratch, settings) = (fleet.scratch(), fleet.node(1).settings());
     let agent = fleet.node(1).agent_process();
     let secret_files = [
-        settings.identity.join("key.pem"),
-        settings.data().join("state.redb"),
-        settings.data().join("node.key"),
+        settings.identity_dir.join("key.pem"),
+        settings.data_dir().join("state.redb"),
+        settings.data_dir().join("node.key"),
     ];
     let probes = secret_files.map(|file| {
         format!("told = told .. tostring(io.open({file:?}, 'r') and true or false) .. ' '\n")
     });
-    let public_file = settings.identity.join("cert.pem");
+    let public_file = settings.identity_dir.join("cert.pem");
     let script = format!(
         "local told = 'read: '\n{}error(told .. tostring(io.open({public_file:?}, 'r') and true or false))\n",
         probes.concat()
@@ -334,34 +334,34 @@ fn spec_cannot_read_agent_secrets_or_crash_the_agent() {
         script.display()
     );
     let rejected = fleet.client().apply(&spec, &[]).expect_code(2);
-    rejected.expect_complaint(&["read: false false false true"]);
+    rejected.expect_stderr(&["read: false false false true"]);
 
     let deep = format!(
         "version: 1\ntemplate: '{{{{ 1{} }}}}'\n",
         "+1".repeat(1_000_000)
     );
     let rejected = fleet.client().apply(&deep, &[]).expect_code(2);
-    rejected.expect_complaint(&["the limit"]);
+    rejected.expect_stderr(&["the limit"]);
     assert_eq!(fleet.node(1).agent_process(), agent, "the agent is still running");
 }
 
 #[test]
 #[ignore = "needs root"]
 fn viewer_sandbox_has_only_the_files_that_the_spec_names_and_no_keys() {
-    let fleet = watched();
+    let fleet = fleet_with_viewer();
     let (scratch, ada, vic) = (
         fleet.scratch(),
         fleet.client(),
         fleet.client_as("vic", &[1]),
     );
-    let certificate = Certificate::make(scratch.directory("www"), "www.example.com", "rsa:2048");
+    let certificate = TestCertificate::generate(scratch.directory("www"), "www.example.com", "rsa:2048");
     let pem_file = scratch.file("own.pem", &certificate.pem());
-    ada.run(&["certificate", "put", "www.pem", plain(&pem_file)])
+    ada.run(&["certificate", "put", "www.pem", path_str(&pem_file)])
         .expect_code(0);
     let managed_pem = fleet
         .node(1)
         .settings()
-        .data()
+        .data_dir()
         .join("haproxy/certificates/www.pem");
     let list = scratch.file("friends.lst", "192.0.2.1\n");
     let crt_list = scratch.file("own.list", &format!("{} [alpn h2]\n", pem_file.display()));
@@ -396,22 +396,22 @@ frontends:
         keys = keys.display(),
         list = list.display(),
     );
-    fleet.apply_everywhere(1, &spec);
+    fleet.apply_and_wait(1, &spec);
 
     let changed = scratch.file("changed.yaml", &spec.replace("8080", "8081"));
-    vic.run(&["plan", plain(&changed)]).expect_code(0);
-    let route_output = |client: &Client<'_>, options: &[&str]| {
+    vic.run(&["plan", path_str(&changed)]).expect_code(0);
+    let route_output = |client: &CliClient<'_>, options: &[&str]| {
         let command = ["route", "https://www.example.com:8443/", "--output", "json"];
         client
             .run(&[&command[..], options].concat())
             .expect_code(0)
             .stdout
     };
-    for options in [&[][..], &["--file", plain(&changed)]] {
+    for options in [&[][..], &["--file", path_str(&changed)]] {
         let (admin_output, viewer_output) = (route_output(&ada, options), route_output(&vic, options));
         assert!(admin_output.contains("yyyyyy"), "{admin_output}");
         assert!(viewer_output.contains("nnnnyn"), "{viewer_output}");
     }
     let missing = scratch.file("missing.yaml", &spec.replace("[www.pem]", "[other.pem]"));
-    vic.run(&["plan", plain(&missing)]).expect_code(2);
+    vic.run(&["plan", path_str(&missing)]).expect_code(2);
 }

@@ -10,12 +10,12 @@ use std::time::Duration;
 
 use hafleet_api::v1;
 use hafleet_model::Digest;
-use hafleet_tests::certificate::{Certificate, shown};
-use hafleet_tests::fleet::PATIENCE;
-use hafleet_tests::protobuf::{field, varying};
-use hafleet_tests::spec::MARKER;
-use hafleet_tests::stranger::Stranger;
-use hafleet_tests::wire::Wire;
+use hafleet_tests::certificate::{TestCertificate, served_common_name};
+use hafleet_tests::fleet::FLEET_TIMEOUT;
+use hafleet_tests::protobuf::{bytes_field, varint_field};
+use hafleet_tests::spec::MARKER_HEADER;
+use hafleet_tests::raw_peer::RawPeer;
+use hafleet_tests::packet_capture::PacketCapture;
 use hafleet_tests::{Fleet, wait_for, wait_until};
 
 const TLS_PORT: u16 = 8443;
@@ -25,13 +25,13 @@ const TLS_PORT: u16 = 8443;
 fn prepare(nodes: u8) -> Fleet {
     let builder = Fleet::builder().nodes(nodes).settings(|settings| {
         let memory = settings.home.join("memory");
-        settings.haproxy.push(format!("secrets_dir = {memory:?}"));
+        settings.haproxy_lines.push(format!("secrets_dir = {memory:?}"));
         let filter = "hafleet=trace,hafleet_agent=trace,hafleet_cluster=trace,hafleet_identity=trace,hafleet_haproxy=trace,hafleet_api=trace,info";
         let environment = &mut settings.environment;
         environment.insert("HAFLEET_AGENT_LOG__FILTER".into(), filter.into());
     });
     let fleet = builder.prepare();
-    for number in fleet.numbers() {
+    for number in fleet.node_numbers() {
         fs::create_dir_all(fleet.node(number).settings().home.join("memory")).expect("a directory");
     }
     fleet
@@ -46,23 +46,23 @@ fn spec(fleet: &Fleet, marker: &str) -> String {
 }
 
 /// Uploads a new certificate for `name` through node `number`, and returns a unique fragment of its private key.
-fn put(fleet: &Fleet, number: usize, name: &str) -> String {
-    let certificate = Certificate::make(fleet.scratch().directory(name), name, "ec:prime256v1");
-    let files = ["key.pem", "chain.pem", "cert.pem"].map(|file| certificate.file(file));
+fn put_certificate(fleet: &Fleet, number: usize, name: &str) -> String {
+    let certificate = TestCertificate::generate(fleet.scratch().directory(name), name, "ec:prime256v1");
+    let files = ["key.pem", "chain.pem", "cert.pem"].map(|file| certificate.path(file));
     let mut args = vec!["certificate", "put", "www.pem", "--output", "json"];
     args.extend(files.iter().map(String::as_str));
     let written: v1::WriteCertificateResponse =
-        fleet.client_of(number).run(&args).expect_code(0).json();
+        fleet.client_for(number).run(&args).expect_code(0).json();
     assert!(written.committed, "{written:?}");
-    let key = fs::read_to_string(certificate.file("key.pem")).expect("a key");
+    let key = fs::read_to_string(certificate.path("key.pem")).expect("a key");
     let line = key.lines().nth(1).expect("a line of the key");
     line[24..].to_owned()
 }
 
-fn wait_shown(fleet: &Fleet, number: usize, name: &str) {
+fn wait_presented(fleet: &Fleet, number: usize, name: &str) {
     let address: SocketAddr = (fleet.node(number).address(), TLS_PORT).into();
-    wait_for("the node presents the certificate", PATIENCE, || {
-        let presented = shown(&fleet.client(), fleet.outside(), address);
+    wait_for("the node presents the certificate", FLEET_TIMEOUT, || {
+        let presented = served_common_name(&fleet.client(), fleet.outside(), address);
         match presented.as_deref() == Some(name) {
             true => Ok(()),
             false => Err(format!(
@@ -74,21 +74,21 @@ fn wait_shown(fleet: &Fleet, number: usize, name: &str) {
 }
 
 /// Returns all files under `directory` that contain `needle`.
-fn files_with(directory: &Path, needle: &str) -> Vec<PathBuf> {
+fn files_containing(directory: &Path, needle: &str) -> Vec<PathBuf> {
     let mut paths = Vec::new();
     for entry in fs::read_dir(directory).into_iter().flatten().flatten() {
         let path = entry.path();
         let file_type = entry.file_type().expect("a file type");
         if file_type.is_dir() {
-            paths.extend(files_with(&path, needle));
-        } else if file_type.is_file() && has(&fs::read(&path).unwrap_or_default(), needle) {
+            paths.extend(files_containing(&path, needle));
+        } else if file_type.is_file() && contains(&fs::read(&path).unwrap_or_default(), needle) {
             paths.push(path);
         }
     }
     paths
 }
 
-fn has(bytes: &[u8], needle: &str) -> bool {
+fn contains(bytes: &[u8], needle: &str) -> bool {
     bytes
         .windows(needle.len())
         .any(|window| window == needle.as_bytes())
@@ -96,28 +96,28 @@ fn has(bytes: &[u8], needle: &str) -> bool {
 
 /// Asserts that `key_fragment` is not on any node's disk, in a log, in the arguments or environment of a process, or in
 /// a response.
-fn assert_nowhere(fleet: &Fleet, key_fragment: &str) {
-    for number in fleet.numbers() {
+fn assert_not_leaked(fleet: &Fleet, key_fragment: &str) {
+    for number in fleet.node_numbers() {
         let node = fleet.node(number);
         let home = &node.settings().home;
-        assert_eq!(files_with(&home.join("data"), key_fragment), Vec::<PathBuf>::new());
-        assert_eq!(files_with(&home.join("run"), key_fragment), Vec::<PathBuf>::new());
-        let log = fs::read(node.settings().log()).expect("a log");
-        assert!(!has(&log, key_fragment), "the log of node {number} contains the key");
+        assert_eq!(files_containing(&home.join("data"), key_fragment), Vec::<PathBuf>::new());
+        assert_eq!(files_containing(&home.join("run"), key_fragment), Vec::<PathBuf>::new());
+        let log = fs::read(node.settings().log_path()).expect("a log");
+        assert!(!contains(&log, key_fragment), "the log of node {number} contains the key");
         for process in node.namespace().processes() {
             for file in ["cmdline", "environ"] {
                 let path = format!("/proc/{}/{file}", process.pid);
                 let bytes = fs::read(path).unwrap_or_default();
-                assert!(!has(&bytes, key_fragment), "{file} of {process:?} contains the key");
+                assert!(!contains(&bytes, key_fragment), "{file} of {process:?} contains the key");
             }
         }
-        let peer = Stranger::new(node, &node.settings().identity);
+        let peer = RawPeer::new(node, &node.settings().identity_dir);
         for kind in ["spec", "endpoints", "overrides", "secrets"] {
             let length = u8::try_from(kind.len()).expect("a short name");
             let request = [&[0x0a, length], kind.as_bytes()].concat();
             let path = "/hafleet.v1.Peer/FetchDocument";
             if let Ok(response) = peer.call(node, path, vec![request]) {
-                assert!(!has(&response, key_fragment), "the {kind} document contains the key in plaintext");
+                assert!(!contains(&response, key_fragment), "the {kind} document contains the key in plaintext");
             }
         }
     }
@@ -134,7 +134,7 @@ fn assert_nowhere(fleet: &Fleet, key_fragment: &str) {
     ] {
         for format in ["json", "text"] {
             let args = [args, &["--output", format]].concat();
-            let response = fleet.client_of(1).run(&args);
+            let response = fleet.client_for(1).run(&args);
             let output = format!("{}{}", response.stdout, response.stderr);
             assert!(!output.contains(key_fragment), "{args:?} prints the key");
         }
@@ -143,11 +143,11 @@ fn assert_nowhere(fleet: &Fleet, key_fragment: &str) {
 
 /// Asserts that `key_fragment` is in the files that HAProxy reads, and nowhere else.
 fn assert_only_in_memory(fleet: &Fleet, key_fragment: &str) {
-    for number in fleet.numbers() {
+    for number in fleet.node_numbers() {
         let memory = fleet.node(number).settings().home.join("memory");
-        assert_ne!(files_with(&memory, key_fragment), Vec::<PathBuf>::new());
+        assert_ne!(files_containing(&memory, key_fragment), Vec::<PathBuf>::new());
     }
-    assert_nowhere(fleet, key_fragment);
+    assert_not_leaked(fleet, key_fragment);
 }
 
 #[test]
@@ -155,14 +155,14 @@ fn assert_only_in_memory(fleet: &Fleet, key_fragment: &str) {
 fn private_key_reaches_every_node_without_leaking() {
     let fleet = prepare(3);
     let captures: Vec<_> = fleet
-        .numbers()
+        .node_numbers()
         .into_iter()
-        .map(|number| Wire::tap(fleet.node(number).namespace()))
+        .map(|number| PacketCapture::start(fleet.node(number).namespace()))
         .collect();
     fleet.node(1).start_agent();
     fleet.node(2).start_agent();
     fleet.leader_among(&[1, 2]);
-    let key_fragment = put(&fleet, 1, "one.example.com");
+    let key_fragment = put_certificate(&fleet, 1, "one.example.com");
     let revision = fleet.apply(1, &spec(&fleet, "first"));
     fleet.wait_applied(&[1, 2], &revision);
 
@@ -170,17 +170,17 @@ fn private_key_reaches_every_node_without_leaking() {
     fleet.node(3).start_agent();
     fleet.wait_formed();
     fleet.wait_converged(&revision);
-    for number in fleet.numbers() {
-        wait_shown(&fleet, number, "one.example.com");
+    for number in fleet.node_numbers() {
+        wait_presented(&fleet, number, "one.example.com");
     }
     assert_only_in_memory(&fleet, &key_fragment);
     // A packet capture has the responses to clients, but neither the key nor any plaintext traffic between agents.
     fleet.wait_served("first");
-    for (number, capture) in fleet.numbers().into_iter().zip(&captures) {
-        assert!(capture.has(MARKER), "nothing was captured at node {number}");
+    for (number, capture) in fleet.node_numbers().into_iter().zip(&captures) {
+        assert!(capture.contains(MARKER_HEADER), "nothing was captured at node {number}");
         for secret in [key_fragment.as_str(), "hafleet.v1.Peer", "data_plane", "www.pem"] {
             assert!(
-                !capture.has(secret),
+                !capture.contains(secret),
                 "{secret} is on the wire of node {number}"
             );
         }
@@ -198,12 +198,12 @@ fn private_key_reaches_every_node_without_leaking() {
     fleet.node(3).kill_agent();
     fleet.node(3).haproxy().kill();
     wait_until("HAProxy has exited", Duration::from_secs(10), || {
-        fleet.node(3).haproxies().is_empty()
+        fleet.node(3).haproxy_processes().is_empty()
     });
     let memory = fleet.node(3).settings().home.join("memory");
     fs::remove_dir_all(memory.join("certificates")).expect("the in-memory certificates are removed");
     fleet.node(3).start_agent();
-    wait_shown(&fleet, 3, "one.example.com");
+    wait_presented(&fleet, 3, "one.example.com");
     assert_leaves_no_core(&fleet, 3);
 }
 
@@ -217,8 +217,8 @@ fn assert_leaves_no_core(fleet: &Fleet, number: usize) {
     let prlimit_status = prlimit.status().expect("prlimit runs");
     assert!(prlimit_status.success());
     process.signal(rustix::process::Signal::ABORT);
-    let exit_status = wait_for("the agent aborts", PATIENCE, || {
-        let exit_status = node.with_agent(hafleet_tests::agent::Agent::ended);
+    let exit_status = wait_for("the agent aborts", FLEET_TIMEOUT, || {
+        let exit_status = node.with_agent(hafleet_tests::agent::Agent::exit_status);
         exit_status.ok_or("still running")
     });
     assert_eq!(exit_status.signal(), Some(6), "{exit_status}");
@@ -227,9 +227,9 @@ fn assert_leaves_no_core(fleet: &Fleet, number: usize) {
 
 /// Replicates a plaintext secrets document to node `number`, as a leader from before encryption did. Returns a fragment
 /// of the private key.
-fn hand_over_in_clear(fleet: &Fleet, number: usize, name: &str) -> String {
-    let certificate = Certificate::make(fleet.scratch().directory(name), name, "ec:prime256v1");
-    let read = |file: &str| fs::read_to_string(certificate.file(file)).expect("the PEM file is readable");
+fn store_plaintext_secrets(fleet: &Fleet, number: usize, name: &str) -> String {
+    let certificate = TestCertificate::generate(fleet.scratch().directory(name), name, "ec:prime256v1");
+    let read = |file: &str| fs::read_to_string(certificate.path(file)).expect("the PEM file is readable");
     let pem = [read("cert.pem"), read("chain.pem"), read("key.pem")].concat();
     let body = serde_json::json!({ "version": 1, "certificates": { "www.pem": { "pem": pem } } });
     let body = body.to_string();
@@ -237,15 +237,15 @@ fn hand_over_in_clear(fleet: &Fleet, number: usize, name: &str) -> String {
     let term = status.leadership.unwrap_or_default().term + 1;
     let digest = Digest::of(body.as_bytes()).to_string();
     // StoreDocumentRequest, Document, Header and Stamp of peer.proto.
-    let revision_id = [varying(1, term), varying(2, 1), field(3, digest.as_bytes())].concat();
+    let revision_id = [varint_field(1, term), varint_field(2, 1), bytes_field(3, digest.as_bytes())].concat();
     let header = [
-        field(1, b"secrets"),
-        field(2, &revision_id),
-        field(4, b"ada (admin)"),
+        bytes_field(1, b"secrets"),
+        bytes_field(2, &revision_id),
+        bytes_field(4, b"ada (admin)"),
     ];
-    let document = [field(1, &header.concat()), field(2, body.as_bytes())].concat();
-    let request = [varying(1, term), field(2, &document)].concat();
-    let peer = Stranger::new(fleet.node(2), &fleet.node(2).settings().identity);
+    let document = [bytes_field(1, &header.concat()), bytes_field(2, body.as_bytes())].concat();
+    let request = [varint_field(1, term), bytes_field(2, &document)].concat();
+    let peer = RawPeer::new(fleet.node(2), &fleet.node(2).settings().identity_dir);
     let path = "/hafleet.v1.Peer/StoreDocument";
     let response = peer.call(fleet.node(number), path, vec![request]);
     assert_eq!(response.as_deref().ok(), Some(&[8, 1][..]), "{response:?}");
@@ -258,27 +258,27 @@ fn hand_over_in_clear(fleet: &Fleet, number: usize, name: &str) -> String {
 #[ignore = "needs root"]
 fn plaintext_secrets_are_encrypted_and_erased_automatically() {
     let fleet = prepare(2);
-    for number in fleet.numbers() {
+    for number in fleet.node_numbers() {
         fleet.node(number).start_agent();
     }
     fleet.wait_formed();
     let leader = fleet.leader();
-    let key_fragment = hand_over_in_clear(&fleet, leader, "old.example.com");
+    let key_fragment = store_plaintext_secrets(&fleet, leader, "old.example.com");
     let erased = "what was stored before it was sealed is erased";
     fleet.node(leader).wait_logged(erased);
-    fleet.apply_everywhere(1, &spec(&fleet, "first"));
-    for number in fleet.numbers() {
-        wait_shown(&fleet, number, "old.example.com");
+    fleet.apply_and_wait(1, &spec(&fleet, "first"));
+    for number in fleet.node_numbers() {
+        wait_presented(&fleet, number, "old.example.com");
         // Each node erases the plaintext that it received before the leader encrypted the document.
-        let data = fleet.node(number).settings().data();
-        wait_until("the plaintext is erased", PATIENCE, || {
-            files_with(&data, &key_fragment).is_empty()
+        let data = fleet.node(number).settings().data_dir();
+        wait_until("the plaintext is erased", FLEET_TIMEOUT, || {
+            files_containing(&data, &key_fragment).is_empty()
         });
     }
     assert_only_in_memory(&fleet, &key_fragment);
     // The plaintext does not reappear after a restart.
-    for number in fleet.numbers() {
-        fleet.restart(number);
+    for number in fleet.node_numbers() {
+        fleet.restart_agent(number);
     }
     fleet.wait_formed();
     assert_only_in_memory(&fleet, &key_fragment);
@@ -288,36 +288,36 @@ fn plaintext_secrets_are_encrypted_and_erased_automatically() {
 #[ignore = "needs root"]
 fn rotation_and_replacement_leak_no_keys() {
     let fleet = prepare(2);
-    for number in fleet.numbers() {
+    for number in fleet.node_numbers() {
         fleet.node(number).start_agent();
     }
     fleet.wait_formed();
     let rotate = ["secrets", "rotate-key", "--output", "json"];
-    let rejected = fleet.client_of(1).run(&rotate).expect_code(2);
-    rejected.expect_complaint(&["certificate put"]);
-    let key_fragment = put(&fleet, 1, "one.example.com");
-    fleet.apply_everywhere(1, &spec(&fleet, "first"));
-    let before = keys(&fleet);
+    let rejected = fleet.client_for(1).run(&rotate).expect_code(2);
+    rejected.expect_stderr(&["certificate put"]);
+    let key_fragment = put_certificate(&fleet, 1, "one.example.com");
+    fleet.apply_and_wait(1, &spec(&fleet, "first"));
+    let before = key_counts(&fleet);
     let follower = fleet.follower();
     let rotated: v1::WriteCertificateResponse =
-        fleet.client_of(follower).run(&rotate).expect_code(0).json();
+        fleet.client_for(follower).run(&rotate).expect_code(0).json();
     assert!(rotated.committed, "{rotated:?}");
-    wait_until("all nodes have the new fleet key", PATIENCE, || {
-        keys(&fleet)
+    wait_until("all nodes have the new fleet key", FLEET_TIMEOUT, || {
+        key_counts(&fleet)
             .iter()
             .zip(&before)
             .all(|(count, before)| *count == before + 1)
     });
-    for number in fleet.numbers() {
-        wait_shown(&fleet, number, "one.example.com");
+    for number in fleet.node_numbers() {
+        wait_presented(&fleet, number, "one.example.com");
     }
-    let new_fragment = put(&fleet, follower, "two.example.com");
-    for number in fleet.numbers() {
-        wait_shown(&fleet, number, "two.example.com");
+    let new_fragment = put_certificate(&fleet, follower, "two.example.com");
+    for number in fleet.node_numbers() {
+        wait_presented(&fleet, number, "two.example.com");
     }
-    assert_nowhere(&fleet, &key_fragment);
+    assert_not_leaked(&fleet, &key_fragment);
     assert_only_in_memory(&fleet, &new_fragment);
-    let eve = fleet.authority().person("eve", "operator");
+    let eve = fleet.ca().issue_user("eve", "operator");
     assert!(eve.exists());
     let denied = fleet.client_as("eve", &[1]).run(&rotate);
     assert_ne!(denied.code, Some(0), "{denied}");
@@ -327,22 +327,22 @@ fn rotation_and_replacement_leak_no_keys() {
 #[ignore = "needs root"]
 fn rotated_key_is_withheld_from_a_just_revoked_node() {
     let fleet = prepare(3);
-    for number in fleet.numbers() {
+    for number in fleet.node_numbers() {
         fleet.node(number).start_agent();
     }
     fleet.wait_formed();
-    put(&fleet, 1, "one.example.com");
-    wait_until("all nodes have the fleet key", PATIENCE, || {
-        keys(&fleet).iter().all(|count| *count == 1)
+    put_certificate(&fleet, 1, "one.example.com");
+    wait_until("all nodes have the fleet key", FLEET_TIMEOUT, || {
+        key_counts(&fleet).iter().all(|count| *count == 1)
     });
     let number = fleet.follower();
-    let others = fleet.numbers().into_iter().filter(|other| *other != number);
+    let others = fleet.node_numbers().into_iter().filter(|other| *other != number);
     let others: Vec<_> = others.collect();
-    let revoked_node = Stranger::new(fleet.node(number), &fleet.node(number).settings().identity);
+    let revoked_node = RawPeer::new(fleet.node(number), &fleet.node(number).settings().identity_dir);
 
     // The key is rotated immediately after the revocation, as an operator or a script would do it.
     let revoked_id = format!("n{number}");
-    let ca_directory = fleet.authority().directory();
+    let ca_directory = fleet.ca().directory();
     let ca_directory = ca_directory.to_str().expect("a UTF-8 path");
     let revoke = [
         "pki",
@@ -353,19 +353,19 @@ fn rotated_key_is_withheld_from_a_just_revoked_node() {
         "--authority",
         ca_directory,
     ];
-    let client = fleet.client_of(others[0]);
+    let client = fleet.client_for(others[0]);
     client.run(&revoke).expect_code(0);
     let rotate = ["certificate", "rotate-key", "--output", "json"];
     let rotated: v1::WriteCertificateResponse = client.run(&rotate).expect_code(0).json();
     assert!(rotated.committed, "{rotated:?}");
 
     for other in others.clone() {
-        let peer = Stranger::new(fleet.node(other), &fleet.node(other).settings().identity);
+        let peer = RawPeer::new(fleet.node(other), &fleet.node(other).settings().identity_dir);
         let path = "/hafleet.v1.Peer/FetchDocument";
-        let document = peer.call(fleet.node(other), path, vec![field(1, b"secrets")]);
+        let document = peer.call(fleet.node(other), path, vec![bytes_field(1, b"secrets")]);
         let document = document.expect("the encrypted secrets document");
-        for recipient in fleet.numbers() {
-            let is_recipient = has(&document, &format!("\"n{recipient}\""));
+        for recipient in fleet.node_numbers() {
+            let is_recipient = contains(&document, &format!("\"n{recipient}\""));
             assert_eq!(is_recipient, recipient != number, "n{recipient}");
         }
         let path = "/hafleet.v1.Peer/ShareKey";
@@ -373,7 +373,7 @@ fn rotated_key_is_withheld_from_a_just_revoked_node() {
         let rejected = rejected.expect_err("a revoked node gets no key");
         assert!(rejected.message().contains("has been revoked"), "{rejected}");
     }
-    assert_eq!(keys(&fleet)[number - 1], 1);
+    assert_eq!(key_counts(&fleet)[number - 1], 1);
 
     // Until the next rotation, the security check reports that a revoked node has the current key.
     let is_reported = || {
@@ -384,11 +384,11 @@ fn rotated_key_is_withheld_from_a_just_revoked_node() {
     let id = format!("n{}", others[1]);
     let revoke = revoke.map(|arg| if arg == revoked_id { &*id } else { arg });
     client.run(&revoke).expect_code(0);
-    wait_until("the security check reports the exposed key", PATIENCE, is_reported);
+    wait_until("the security check reports the exposed key", FLEET_TIMEOUT, is_reported);
 }
 
 /// Returns the number of fleet keys that each node stores.
-fn keys(fleet: &Fleet) -> Vec<usize> {
+fn key_counts(fleet: &Fleet) -> Vec<usize> {
     let count_keys = |number: usize| {
         let path = fleet
             .node(number)
@@ -398,5 +398,5 @@ fn keys(fleet: &Fleet) -> Vec<usize> {
         let text = fs::read_to_string(path).unwrap_or_default();
         text.matches("\"share\"").count()
     };
-    fleet.numbers().into_iter().map(count_keys).collect()
+    fleet.node_numbers().into_iter().map(count_keys).collect()
 }

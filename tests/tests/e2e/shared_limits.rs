@@ -1,6 +1,6 @@
 //! Connection limits and rate limits that apply to the whole fleet.
 
-use hafleet_tests::fleet::PATIENCE;
+use hafleet_tests::fleet::FLEET_TIMEOUT;
 use hafleet_tests::{Fleet, wait_for};
 
 /// Waits until each of the nodes `numbers` limits every server to `maxconn` connections.
@@ -11,7 +11,7 @@ fn wait_share(fleet: &Fleet, numbers: &[usize], maxconn: u32) {
         numbers.len()
     );
     let client = fleet.client_as("ada", numbers);
-    wait_for("each node applies its share of the limit", PATIENCE, || {
+    wait_for("each node applies its share of the limit", FLEET_TIMEOUT, || {
         let result = client.run(&["query", &expression, "--exit-code", "--allow-missing", "1"]);
         let is_applied = result.code == Some(0);
         is_applied.then_some(()).ok_or_else(|| result.to_string())
@@ -29,23 +29,23 @@ fn connection_and_rate_limits_are_shared_across_nodes() {
         let server = format!("{{ maxconn: {{fleet: {connections}}}, name: s");
         spec.replace("{ name: s", &server)
     };
-    fleet.apply_everywhere(1, &spec(30));
-    wait_share(&fleet, &fleet.numbers(), 10);
+    fleet.apply_and_wait(1, &spec(30));
+    wait_share(&fleet, &fleet.node_numbers(), 10);
 
     // With per-node limits, each node would serve 60 requests.
-    let served = fleet.ask_until_refused(200);
+    let served = fleet.request_until_limited(200);
     assert!(
         served.before_any >= 60 && served.before_all < 120,
         "{served:?}"
     );
 
     let stopped = fleet.follower();
-    let remaining = fleet.but(&[stopped]);
+    let remaining = fleet.all_except(&[stopped]);
     let before: Vec<_> = remaining.iter().map(|number| fleet.node(*number).haproxy()).collect();
     fleet.node(stopped).terminate_agent();
     wait_share(&fleet, &remaining, 15);
     fleet.node(stopped).start_agent();
-    wait_share(&fleet, &fleet.numbers(), 10);
+    wait_share(&fleet, &fleet.node_numbers(), 10);
     let after: Vec<_> = remaining.iter().map(|number| fleet.node(*number).haproxy()).collect();
     assert_eq!(before, after, "changing the share needs no reload");
 

@@ -3,14 +3,14 @@
 use std::fs::{self, File};
 use std::process::{Command, Stdio};
 
-use hafleet_tests::fleet::PATIENCE;
-use hafleet_tests::machine::hafleet;
+use hafleet_tests::fleet::FLEET_TIMEOUT;
+use hafleet_tests::host::hafleet_binary;
 use hafleet_tests::{Fleet, wait_for};
 
 #[test]
 #[ignore = "needs root"]
 fn status_prints_a_table_json_and_yaml() {
-    let (fleet, revision) = Fleet::serving();
+    let (fleet, revision) = Fleet::start_serving();
     let client = fleet.client();
     for command in ["status", "nodes"] {
         let table = client.run(&[command]).expect_code(0);
@@ -45,9 +45,9 @@ fn status_prints_a_table_json_and_yaml() {
 #[test]
 #[ignore = "needs root"]
 fn watch_prints_each_change() {
-    let (fleet, first) = Fleet::serving();
-    let (client, path) = (fleet.client_of(2), fleet.scratch().new_path("watched"));
-    let mut command = Command::new(hafleet());
+    let (fleet, first) = Fleet::start_serving();
+    let (client, path) = (fleet.client_for(2), fleet.scratch().new_path("watched"));
+    let mut command = Command::new(hafleet_binary());
     command.args([
         "status",
         "--watch",
@@ -65,7 +65,7 @@ fn watch_prints_each_change() {
     let mut watcher = fleet.outside().spawn(&mut command);
 
     let wait_printed = |expected: &str| {
-        wait_for("`status --watch` prints the change", PATIENCE, || {
+        wait_for("`status --watch` prints the change", FLEET_TIMEOUT, || {
             let text = fs::read_to_string(&path).unwrap_or_default();
             if text.contains(expected) {
                 Ok::<_, String>(())

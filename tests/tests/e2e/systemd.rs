@@ -8,23 +8,23 @@ use std::path::Path;
 use std::time::Duration;
 
 use hafleet_api::v1::{self, node_status::Liveness};
-use hafleet_tests::fleet::PATIENCE;
+use hafleet_tests::fleet::FLEET_TIMEOUT;
 use hafleet_tests::process::Process;
 use hafleet_tests::systemd::Systemd;
-use hafleet_tests::{Fleet, machine, wait_for, wait_until};
+use hafleet_tests::{Fleet, host, wait_for, wait_until};
 
 const UNIT: &str = "hafleet.service";
 const LOG: &str = "/run/hafleet.log";
-const FILE: &str = "/etc/hafleet/agent.toml";
+const AGENT_CONFIG: &str = "/etc/hafleet/agent.toml";
 /// The UID of the user `hafleet`, which exists only on the test machine.
-const USER: u32 = 61_990;
+const UID: u32 = 61_990;
 /// `CAP_NET_BIND_SERVICE` is bit 10, `CAP_NET_ADMIN` bit 12 (capabilities(7)).
 const CAPABILITIES: u64 = 1 << 10 | 1 << 12;
 /// The node whose agent systemd starts.
 const NODE: usize = 3;
 
 /// Installs the unit, the user, the identity and the agent configuration, as the unit's header comment instructs.
-fn lay_out(fleet: &Fleet, directory: &Path) {
+fn install_files(fleet: &Fleet, directory: &Path) {
     let files = directory.join("files");
     let (units, etc) = (files.join("units"), files.join("etc"));
     let drop_in_dir = units.join(format!("{UNIT}.d"));
@@ -32,16 +32,16 @@ fn lay_out(fleet: &Fleet, directory: &Path) {
     for directory in [&drop_in_dir, &config_dir.join("identity")] {
         fs::create_dir_all(directory).expect("a directory");
     }
-    let unit = machine::repository().join("deploy/systemd").join(UNIT);
+    let unit = host::repository_root().join("deploy/systemd").join(UNIT);
     fs::copy(unit, units.join(UNIT)).expect("the unit");
     let log = format!("[Service]\nStandardOutput=append:{LOG}\nStandardError=append:{LOG}\n");
     fs::write(drop_in_dir.join("log.conf"), log).expect("the drop-in is written");
     for (file, line) in [
         (
             "passwd",
-            format!("hafleet:x:{USER}:{USER}::/var/lib/hafleet:/usr/sbin/nologin\n"),
+            format!("hafleet:x:{UID}:{USER}::/var/lib/hafleet:/usr/sbin/nologin\n"),
         ),
-        ("group", format!("hafleet:x:{USER}:\n")),
+        ("group", format!("hafleet:x:{UID}:\n")),
     ] {
         let existing = fs::read_to_string(Path::new("/etc").join(file)).expect("users and groups");
         fs::write(etc.join(file), existing + &line).expect("users and groups");
@@ -49,15 +49,15 @@ fn lay_out(fleet: &Fleet, directory: &Path) {
     let settings = fleet.node(NODE).settings();
     for file in ["ca.pem", "cert.pem", "key.pem"] {
         let target = config_dir.join("identity").join(file);
-        fs::copy(settings.identity.join(file), &target).expect("the identity file is copied");
+        fs::copy(settings.identity_dir.join(file), &target).expect("the identity file is copied");
         fs::set_permissions(&target, fs::Permissions::from_mode(0o640)).expect("the permissions are set");
-        chown(&target, Some(0), Some(USER)).expect("chown succeeds as root");
+        chown(&target, Some(0), Some(UID)).expect("chown succeeds as root");
     }
-    fs::write(config_dir.join("agent.toml"), file(fleet, "auto")).expect("the agent configuration is written");
+    fs::write(config_dir.join("agent.toml"), agent_config(fleet, "auto")).expect("the agent configuration is written");
 }
 
 /// Returns the agent configuration with the given handover strategy.
-fn file(fleet: &Fleet, handover: &str) -> String {
+fn agent_config(fleet: &Fleet, handover: &str) -> String {
     let settings = fleet.node(NODE).settings();
     format!(
         "node_id = {:?}\nfleet = {:?}\naddress = \"{}\"\nseeds = {:?}\n\n[haproxy]\nhandover = {handover:?}\n\n\
@@ -67,8 +67,8 @@ fn file(fleet: &Fleet, handover: &str) -> String {
 }
 
 /// Waits until exactly one agent process runs on [`NODE`], and returns it.
-fn agent(fleet: &Fleet) -> Process {
-    wait_for("systemd runs the agent", PATIENCE, || {
+fn wait_agent_process(fleet: &Fleet) -> Process {
+    wait_for("systemd runs the agent", FLEET_TIMEOUT, || {
         let processes = fleet.node(NODE).namespace().processes();
         let mut agents = processes.iter().filter(|process| process.program == "hafleet");
         match (agents.next(), agents.next()) {
@@ -79,7 +79,7 @@ fn agent(fleet: &Fleet) -> Process {
 }
 
 /// Returns a field of `/proc/PID/status`.
-fn field(process: &Process, name: &str) -> String {
+fn status_field(process: &Process, name: &str) -> String {
     let status = fs::read_to_string(format!("/proc/{}/status", process.pid)).expect("the process runs");
     let line = status.lines().find_map(|line| line.strip_prefix(name));
     let value = line.and_then(|line| line.split_whitespace().next());
@@ -87,32 +87,32 @@ fn field(process: &Process, name: &str) -> String {
 }
 
 fn assert_confined(process: &Process) {
-    assert_eq!(field(process, "Uid:"), USER.to_string(), "{process:?}");
+    assert_eq!(status_field(process, "Uid:"), UID.to_string(), "{process:?}");
     for set in ["CapEff:", "CapPrm:", "CapBnd:"] {
-        let capabilities = u64::from_str_radix(&field(process, set), 16).expect("a hexadecimal capability mask");
+        let capabilities = u64::from_str_radix(&status_field(process, set), 16).expect("a hexadecimal capability mask");
         assert_eq!(capabilities & !CAPABILITIES, 0, "{set} of {process:?}");
     }
-    assert_eq!(field(process, "NoNewPrivs:"), "1", "{process:?}");
-    assert_eq!(field(process, "Seccomp:"), "2", "{process:?}");
+    assert_eq!(status_field(process, "NoNewPrivs:"), "1", "{process:?}");
+    assert_eq!(status_field(process, "Seccomp:"), "2", "{process:?}");
 }
 
 /// Asserts that the unit lets the agent sandbox its spec checks. Without seccomp a viewer's spec would not be checked
 /// at all, and without Landlock a spec could read the agent's key, which the agent's user can read.
-fn assert_reads_specs_without_rights(fleet: &Fleet) {
+fn assert_spec_checks_are_sandboxed(fleet: &Fleet) {
     let spec = fleet.spec("first");
     let file = fleet.scratch().file("spec.yaml", &spec);
     let check = ["spec", "check", file.to_str().expect("a UTF-8 path")];
-    fleet.authority().person("vic", "viewer");
+    fleet.ca().issue_user("vic", "viewer");
     fleet.client_as("vic", &[NODE]).run(&check).expect_code(0);
     let acl_reading_key = "    raw:\n      - acl own src -f /etc/hafleet/identity/key.pem\n";
     fs::write(&file, spec.replace("    raw:\n", acl_reading_key)).expect("a file");
-    let rejected = fleet.client_of(NODE).run(&check).expect_code(2);
-    rejected.expect_complaint(&["failed to open pattern file"]);
+    let rejected = fleet.client_for(NODE).run(&check).expect_code(2);
+    rejected.expect_stderr(&["failed to open pattern file"]);
 }
 
 /// Applies a new spec that also binds a privileged port, and returns the handover that [`NODE`] used.
 fn reload(fleet: &Fleet, marker: &str) -> String {
-    let spec = fleet.spec_on(marker, &[hafleet_tests::spec::TRAFFIC_PORT, 80]);
+    let spec = fleet.spec_on_ports(marker, &[hafleet_tests::spec::TRAFFIC_PORT, 80]);
     let revision = fleet.apply(1, &spec);
     fleet.wait_converged(&revision);
     fleet.wait_served(marker);
@@ -151,10 +151,10 @@ fn assert_checks_as_its_user(systemd: &Systemd) {
     let check = || systemd.run("/usr/local/bin/hafleet", &["agent", "--check"]);
     let output = check();
     assert!(output.status.success(), "{output:?}");
-    let key = systemd.file("/etc/hafleet/identity/key.pem");
+    let key = systemd.host_path("/etc/hafleet/identity/key.pem");
     chown(&key, Some(0), Some(0)).expect("chown succeeds as root");
     let output = check();
-    chown(&key, Some(0), Some(USER)).expect("chown succeeds as root");
+    chown(&key, Some(0), Some(UID)).expect("chown succeeds as root");
     let stderr = String::from_utf8_lossy(&output.stderr);
     assert_eq!(output.status.code(), Some(2), "{stderr}");
     assert!(stderr.contains("key.pem"), "{stderr}");
@@ -162,13 +162,13 @@ fn assert_checks_as_its_user(systemd: &Systemd) {
 
 /// Asserts that the agent renews its certificate with the intermediate CA, although its configured identity directory
 /// is read-only.
-fn assert_renews_itself(fleet: &Fleet, systemd: &Systemd) {
-    let ca_directory = fleet.authority().directory();
+fn assert_renews_certificate(fleet: &Fleet, systemd: &Systemd) {
+    let ca_directory = fleet.ca().directory();
     let ca_directory = ca_directory.to_str().expect("a UTF-8 path");
     let create_intermediate = ["pki", "issuer", "--authority", ca_directory];
     fleet.client().run(&create_intermediate).expect_code(0);
-    let renewed = systemd.file("/var/lib/hafleet/identity/cert.pem");
-    wait_until("the agent renews its certificate", PATIENCE, || {
+    let renewed = systemd.host_path("/var/lib/hafleet/identity/cert.pem");
+    wait_until("the agent renews its certificate", FLEET_TIMEOUT, || {
         renewed.exists()
     });
     fleet.wait_formed();
@@ -176,7 +176,7 @@ fn assert_renews_itself(fleet: &Fleet, systemd: &Systemd) {
 
 fn boot(fleet: &Fleet) -> Option<Systemd> {
     let directory = fleet.scratch().directory("machine");
-    lay_out(fleet, &directory);
+    install_files(fleet, &directory);
     Systemd::boot(fleet.node(NODE).namespace(), &directory)
 }
 
@@ -187,61 +187,61 @@ fn unit_runs_confines_and_restarts_the_agent() {
     let Some(systemd) = boot(&fleet) else {
         return;
     };
-    for number in fleet.but(&[NODE]) {
+    for number in fleet.all_except(&[NODE]) {
         fleet.node(number).start_agent();
     }
-    systemd.order(&["start", UNIT]);
+    systemd.systemctl_checked(&["start", UNIT]);
     fleet.wait_formed();
-    assert_confined(&agent(&fleet));
+    assert_confined(&wait_agent_process(&fleet));
     assert_checks_as_its_user(&systemd);
 
     // All handovers work under the sandbox.
     reload(&fleet, "first");
     let haproxy = fleet.node(NODE).haproxy();
     assert_confined(&haproxy);
-    assert_reads_specs_without_rights(&fleet);
-    let with_queue = Some("hold-syn").filter(|_| machine::can_queue());
+    assert_spec_checks_are_sandboxed(&fleet);
+    let with_queue = Some("hold-syn").filter(|_| host::supports_nfqueue());
     let strategies = ["pass-fds", "migrate", "drop-syn"].into_iter();
     for strategy in strategies.chain(with_queue) {
-        systemd.write(FILE, &file(&fleet, strategy));
+        systemd.write(AGENT_CONFIG, &agent_config(&fleet, strategy));
         let before = fleet.node(NODE).haproxy();
-        systemd.order(&["restart", UNIT]);
-        wait_liveness(&fleet, Liveness::Live, PATIENCE);
+        systemd.systemctl_checked(&["restart", UNIT]);
+        wait_liveness(&fleet, Liveness::Live, FLEET_TIMEOUT);
         fleet.wait_formed();
         assert_eq!(fleet.node(NODE).haproxy(), before, "HAProxy survives the agent restart");
         let handover = reload(&fleet, &format!("by-{strategy}"));
         assert!(handover.starts_with(strategy), "{strategy}: {handover}");
     }
 
-    assert_renews_itself(&fleet, &systemd);
+    assert_renews_certificate(&fleet, &systemd);
 
     // systemd restarts a crashed agent.
-    let before = agent(&fleet);
+    let before = wait_agent_process(&fleet);
     before.kill();
-    wait_until("systemd restarts the agent", PATIENCE, || {
+    wait_until("systemd restarts the agent", FLEET_TIMEOUT, || {
         systemd.property(UNIT, "NRestarts") == "1"
     });
-    assert_ne!(agent(&fleet), before);
+    assert_ne!(wait_agent_process(&fleet), before);
     fleet.wait_formed();
     reload(&fleet, "restarted");
 
     // `systemctl reload` reloads HAProxy.
     let before = fleet.node(NODE).haproxy();
-    systemd.order(&["reload", UNIT]);
-    wait_until("a new HAProxy process serves", PATIENCE, || {
+    systemd.systemctl_checked(&["reload", UNIT]);
+    wait_until("a new HAProxy process serves", FLEET_TIMEOUT, || {
         fleet.node(NODE).haproxy() != before
     });
 
     // A stopped agent notifies its peers, and its HAProxy keeps serving.
     let haproxy = fleet.node(NODE).haproxy();
-    systemd.order(&["stop", UNIT]);
+    systemd.systemctl_checked(&["stop", UNIT]);
     assert_eq!(systemd.property(UNIT, "ActiveState"), "inactive");
     assert_eq!(systemd.property(UNIT, "Result"), "success");
     // Peers learn of the stop immediately, without waiting for the failure detector.
     wait_liveness(&fleet, Liveness::Dead, Duration::from_secs(2));
     fleet.assert_serves(NODE, "restarted");
     assert_eq!(fleet.node(NODE).haproxy(), haproxy);
-    systemd.order(&["start", UNIT]);
+    systemd.systemctl_checked(&["start", UNIT]);
     fleet.wait_formed();
     assert_eq!(fleet.node(NODE).haproxy(), haproxy);
 }
@@ -258,26 +258,26 @@ fn panicking_agent_is_restarted_until_it_recovers() {
         &fault,
         "[Service]\nEnvironment=HAFLEET_TEST_PANIC=members\n",
     );
-    systemd.order(&["daemon-reload"]);
-    systemd.order(&["start", UNIT]);
-    wait_for("the agent is restarted repeatedly", PATIENCE, || {
+    systemd.systemctl_checked(&["daemon-reload"]);
+    systemd.systemctl_checked(&["start", UNIT]);
+    wait_for("the agent is restarted repeatedly", FLEET_TIMEOUT, || {
         let restarts = systemd.property(UNIT, "NRestarts");
         match restarts.parse::<u32>() {
             Ok(2..) => Ok(()),
             _ => Err(restarts),
         }
     });
-    let log = fs::read_to_string(systemd.file(LOG)).expect("the agent's log");
+    let log = fs::read_to_string(systemd.host_path(LOG)).expect("the agent's log");
     assert!(log.contains("the task members panicked"), "{log}");
-    fs::remove_file(systemd.file(&fault)).expect("the drop-in is removed");
-    systemd.order(&["daemon-reload"]);
-    wait_for("the agent recovers", PATIENCE, || fleet.status_of(NODE));
+    fs::remove_file(systemd.host_path(&fault)).expect("the drop-in is removed");
+    systemd.systemctl_checked(&["daemon-reload"]);
+    wait_for("the agent recovers", FLEET_TIMEOUT, || fleet.status_of(NODE));
 
     // An agent that cannot start writes the reason to the unit's log.
-    systemd.write(FILE, "node_id = 7\n");
+    systemd.write(AGENT_CONFIG, "node_id = 7\n");
     let _ = systemd.systemctl(&["restart", UNIT]);
-    wait_for("the agent rejects its configuration", PATIENCE, || {
-        let log = fs::read_to_string(systemd.file(LOG)).expect("the agent's log");
+    wait_for("the agent rejects its configuration", FLEET_TIMEOUT, || {
+        let log = fs::read_to_string(systemd.host_path(LOG)).expect("the agent's log");
         match log.contains("node_id") {
             true => Ok(()),
             false => Err(log),
@@ -286,8 +286,8 @@ fn panicking_agent_is_restarted_until_it_recovers() {
 }
 
 /// Returns the unit that the manual shows.
-fn printed_unit() -> String {
-    let page = machine::repository().join("docs/src/getting-started.md");
+fn documented_unit() -> String {
+    let page = host::repository_root().join("docs/src/getting-started.md");
     let page = fs::read_to_string(page).expect("the manual page is readable");
     let lines = page.lines();
     let unit = lines.skip_while(|line| !line.starts_with("# /etc/systemd/system/hafleet.service"));
@@ -297,7 +297,7 @@ fn printed_unit() -> String {
 
 #[test]
 fn documented_unit_is_a_subset_of_the_packaged_unit() {
-    let packaged = machine::repository().join("deploy/systemd").join(UNIT);
+    let packaged = host::repository_root().join("deploy/systemd").join(UNIT);
     let packaged = fs::read_to_string(packaged).expect("the unit");
     let settings = |text: &str| {
         let mut section = String::new();
@@ -313,7 +313,7 @@ fn documented_unit_is_a_subset_of_the_packaged_unit() {
         }
         entries
     };
-    let (documented, packaged) = (settings(&printed_unit()), settings(&packaged));
+    let (documented, packaged) = (settings(&documented_unit()), settings(&packaged));
     assert!(
         documented.contains(&"[Unit] StartLimitIntervalSec=0".to_owned()),
         "{documented:?}"
@@ -335,7 +335,7 @@ fn systemd_managed_haproxy_starts_after_a_reboot() {
     }
     let fleet = Fleet::builder().prepare();
     let directory = fleet.scratch().directory("machine");
-    lay_out(&fleet, &directory);
+    install_files(&fleet, &directory);
     let user_identity = directory.join("files/etc/hafleet/ada");
     fs::create_dir_all(&user_identity).expect("a directory");
     for file in ["ca.pem", "cert.pem", "key.pem"] {
@@ -343,11 +343,11 @@ fn systemd_managed_haproxy_starts_after_a_reboot() {
         fs::copy(from, user_identity.join(file)).expect("the identity file is copied");
     }
     let units = directory.join("files/units");
-    fs::write(units.join(UNIT), printed_unit()).expect("the unit");
+    fs::write(units.join(UNIT), documented_unit()).expect("the unit");
     fs::copy(distribution_unit, units.join("haproxy.service")).expect("HAProxy's unit");
     let drop_in = "haproxy.service.d/hafleet.conf";
     fs::create_dir_all(units.join("haproxy.service.d")).expect("a directory");
-    let packaged = machine::repository().join("deploy/systemd").join(drop_in);
+    let packaged = host::repository_root().join("deploy/systemd").join(drop_in);
     fs::copy(packaged, units.join(drop_in)).expect("the drop-in is copied");
     // The test machine has no log socket.
     let without_log = "[Service]\nBindReadOnlyPaths=\n";
@@ -355,15 +355,15 @@ fn systemd_managed_haproxy_starts_after_a_reboot() {
     let systemd_settings = "process = \"systemd\"\nconfig_file = \"/etc/haproxy/haproxy.cfg\"\n\
                master_socket = \"/run/haproxy-master.sock\"\nruntime_dir = \"/run/hafleet\"\n\
                secrets_dir = \"/run/hafleet\"\n";
-    let config = file(&fleet, "auto").replace("[haproxy]\n", &format!("[haproxy]\n{systemd_settings}"));
+    let config = agent_config(&fleet, "auto").replace("[haproxy]\n", &format!("[haproxy]\n{systemd_settings}"));
     fs::write(directory.join("files/etc/hafleet/agent.toml"), config).expect("the agent configuration is written");
     let Some(systemd) = Systemd::boot(fleet.node(NODE).namespace(), &directory) else {
         return;
     };
-    for number in fleet.but(&[NODE]) {
+    for number in fleet.all_except(&[NODE]) {
         fleet.node(number).start_agent();
     }
-    systemd.order(&["start", UNIT]);
+    systemd.systemctl_checked(&["start", UNIT]);
     fleet.wait_formed();
     let revision = fleet.apply(1, &fleet.spec("first"));
     fleet.wait_converged(&revision);
@@ -372,10 +372,10 @@ fn systemd_managed_haproxy_starts_after_a_reboot() {
     // Simulate a reboot: /run is empty, and both units start concurrently.
     let both_units = [UNIT, "haproxy.service"];
     // Stop the agent first, because it would restart HAProxy.
-    both_units.iter().for_each(|unit| systemd.order(&["stop", unit]));
-    fs::remove_dir_all(systemd.file("/run/hafleet")).expect("the runtime directory is removed");
+    both_units.iter().for_each(|unit| systemd.systemctl_checked(&["stop", unit]));
+    fs::remove_dir_all(systemd.host_path("/run/hafleet")).expect("the runtime directory is removed");
     let started = std::time::Instant::now();
-    systemd.order(&[&["start"], &both_units[..]].concat());
+    systemd.systemctl_checked(&[&["start"], &both_units[..]].concat());
     fleet.wait_served_by(&[NODE], "first");
     eprintln!("served after {:?}", started.elapsed());
     assert_eq!(
@@ -387,13 +387,13 @@ fn systemd_managed_haproxy_starts_after_a_reboot() {
 
     // HAProxy also starts if the agent cannot join the fleet, and the unit's status gives the reason. Again, the agent
     // is stopped first.
-    both_units.iter().for_each(|unit| systemd.order(&["stop", unit]));
-    fs::remove_dir_all(systemd.file("/run/hafleet")).expect("the runtime directory is removed");
-    let certificate = systemd.file("/etc/hafleet/identity/cert.pem");
+    both_units.iter().for_each(|unit| systemd.systemctl_checked(&["stop", unit]));
+    fs::remove_dir_all(systemd.host_path("/run/hafleet")).expect("the runtime directory is removed");
+    let certificate = systemd.host_path("/etc/hafleet/identity/cert.pem");
     fs::rename(&certificate, certificate.with_extension("aside")).expect("a certificate");
-    systemd.order(&[&["start"], &both_units[..]].concat());
+    systemd.systemctl_checked(&[&["start"], &both_units[..]].concat());
     fleet.wait_served_by(&[NODE], "first");
-    wait_for("the unit's status gives the reason", PATIENCE, || {
+    wait_for("the unit's status gives the reason", FLEET_TIMEOUT, || {
         let status = systemd.property(UNIT, "StatusText");
         match status.contains("cert.pem") {
             true => Ok(()),

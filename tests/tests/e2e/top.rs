@@ -1,7 +1,7 @@
 //! `hafleet top` on a pseudo-terminal: display, key commands, and node failures.
 
 use hafleet_api::v1;
-use hafleet_tests::fleet::PATIENCE;
+use hafleet_tests::fleet::FLEET_TIMEOUT;
 use hafleet_tests::terminal::Terminal;
 use hafleet_tests::{Fleet, wait_for};
 use serde_json::Value;
@@ -15,11 +15,11 @@ fn start(fleet: &Fleet, columns: u16, numbers: &[usize]) -> Terminal {
 /// Presses `q`, and asserts that the command exits successfully.
 fn quit(mut screen: Terminal) {
     screen.press("q");
-    let status = screen.wait_ended();
+    let status = screen.wait_exit();
     assert!(status.success(), "{status}");
 }
 
-fn drained(fleet: &Fleet) -> Vec<String> {
+fn overridden_servers(fleet: &Fleet) -> Vec<String> {
     let args = ["overrides", "--output", "json"];
     let list: v1::ListOverridesResponse = fleet.client().run(&args).expect_code(0).json();
     let servers = list.servers.iter();
@@ -29,52 +29,52 @@ fn drained(fleet: &Fleet) -> Vec<String> {
 #[test]
 #[ignore = "needs root"]
 fn keys_drain_and_ready_a_server() {
-    let (fleet, _) = Fleet::serving();
+    let (fleet, _) = Fleet::start_serving();
     let mut screen = start(&fleet, 120, &[1]);
     for expected in ["3 nodes", "app/s0", "app/s1", "no check", "q quit"] {
-        screen.wait_shown(expected);
+        screen.wait_for_text(expected);
     }
     screen.press("d");
-    screen.wait_shown("drain app/s0 on all nodes? y/n");
-    assert!(drained(&fleet).is_empty());
+    screen.wait_for_text("drain app/s0 on all nodes? y/n");
+    assert!(overridden_servers(&fleet).is_empty());
     screen.press("y");
-    screen.wait_shown("stored by");
-    assert_eq!(drained(&fleet), ["s0"]);
-    screen.wait_shown("DRAIN");
+    screen.wait_for_text("stored by");
+    assert_eq!(overridden_servers(&fleet), ["s0"]);
+    screen.wait_for_text("DRAIN");
     screen.press("r");
-    screen.wait_shown("ready app/s0 on all nodes? y/n");
+    screen.wait_for_text("ready app/s0 on all nodes? y/n");
     screen.press("y");
-    wait_for("the override is removed", PATIENCE, || {
-        let drained = drained(&fleet);
+    wait_for("the override is removed", FLEET_TIMEOUT, || {
+        let drained = overridden_servers(&fleet);
         drained
             .is_empty()
             .then_some(())
             .ok_or(format!("{drained:?}"))
     });
     screen.press("1");
-    screen.wait_shown("leads");
+    screen.wait_for_text("leads");
     quit(screen);
 }
 
 #[test]
 #[ignore = "needs root"]
 fn survives_losing_nodes_and_endpoints() {
-    let (fleet, _) = Fleet::serving();
+    let (fleet, _) = Fleet::start_serving();
     // The terminal is narrow, and the first of the two endpoints fails.
     let screen = start(&fleet, 40, &[1, 2]);
-    screen.wait_shown("3 nodes");
+    screen.wait_for_text("3 nodes");
     fleet.kill_agent(1);
-    screen.wait_shown("no answer: n1");
-    fleet.restart(1);
+    screen.wait_for_text("no answer: n1");
+    fleet.restart_agent(1);
     fleet.kill_agent(2);
-    screen.wait_shown("no answer: n2");
+    screen.wait_for_text("no answer: n2");
     quit(screen);
 }
 
 #[test]
 #[ignore = "needs root"]
 fn json_output_is_one_snapshot_per_line() {
-    let (fleet, revision) = Fleet::serving();
+    let (fleet, revision) = Fleet::start_serving();
     let args = [
         "top",
         "--output",
@@ -104,5 +104,5 @@ fn json_output_is_one_snapshot_per_line() {
     assert_eq!(snapshot["backends"][0]["total"], 2, "{snapshot}");
     // The interactive view needs a terminal.
     let rejected = fleet.client().run(&["top"]).expect_code(2);
-    rejected.expect_complaint(&["needs a terminal", "--output json"]);
+    rejected.expect_stderr(&["needs a terminal", "--output json"]);
 }

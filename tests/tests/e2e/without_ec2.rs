@@ -3,12 +3,12 @@
 use std::process::Command;
 use std::time::{Duration, Instant};
 
-use hafleet_tests::backend::Backend;
+use hafleet_tests::backend::BackendServer;
 use hafleet_tests::demo::Demo;
-use hafleet_tests::fleet::PATIENCE;
-use hafleet_tests::machine::{hafleet, hafleet_without_ec2, repository};
-use hafleet_tests::scratch::Scratch;
-use hafleet_tests::{Fleet, wait_for, while_it_lasts};
+use hafleet_tests::fleet::FLEET_TIMEOUT;
+use hafleet_tests::host::{hafleet_binary, hafleet_without_ec2, repository_root};
+use hafleet_tests::scratch::ScratchDir;
+use hafleet_tests::{Fleet, wait_for, repeat_for};
 
 const SOURCES: &str = "sources=[{ec2: {tags: {role: web}, port: 8080}}]";
 const REMEDY: [&str; 2] = ["without the `ec2` feature", "make build"];
@@ -16,10 +16,10 @@ const REMEDY: [&str; 2] = ["without the `ec2` feature", "make build"];
 #[test]
 #[ignore = "needs root"]
 fn demo_serves_and_rejects_specs_that_need_ec2() {
-    let mut demo = Demo::start(&hafleet_without_ec2(), Scratch::new(), &[], |_| {});
+    let mut demo = Demo::start(&hafleet_without_ec2(), ScratchDir::new(), &[], |_| {});
     demo.wait_ready();
     let client = demo.client("127.0.0.12:7440");
-    let spec = repository().join("examples/demo-aws.yaml");
+    let spec = repository_root().join("examples/demo-aws.yaml");
     let spec = spec.to_str().unwrap();
     let commands: [&[&str]; 5] = [
         &["spec", "check", spec],
@@ -29,19 +29,19 @@ fn demo_serves_and_rejects_specs_that_need_ec2() {
         &["backend", "set", "site", SOURCES],
     ];
     for command in commands {
-        let rejected = client.run(command).expect_refusal(2, &REMEDY);
-        rejected.expect_complaint(&["backends[0].sources[0].ec2"]);
+        let rejected = client.run(command).expect_failure(2, &REMEDY);
+        rejected.expect_stderr(&["backends[0].sources[0].ec2"]);
     }
     for node in [11, 12, 13] {
         demo.assert_serves(node);
     }
     demo.interrupt();
-    demo.end();
+    demo.wait_exit();
 }
 
 #[test]
 fn local_commands_name_the_missing_feature() {
-    let spec = repository().join("examples/aws.yaml");
+    let spec = repository_root().join("examples/aws.yaml");
     let commands: [&[&str]; 2] = [
         &["spec", "check", spec.to_str().unwrap()],
         &["update", "--security-group", "web", "--region", "eu-west-1"],
@@ -62,7 +62,7 @@ fn version_names_the_missing_feature() {
         String::from_utf8(output.stdout).unwrap()
     };
     let full = format!("hafleet {}", env!("CARGO_PKG_VERSION"));
-    assert_eq!(version(hafleet()), format!("{full}\n"));
+    assert_eq!(version(hafleet_binary()), format!("{full}\n"));
     assert_eq!(
         version(hafleet_without_ec2()),
         format!("{full} (without ec2)\n")
@@ -71,7 +71,7 @@ fn version_names_the_missing_feature() {
 
 /// Waits until node `number` reports that no node leads, and that it lacks the feature.
 fn wait_leaderless(fleet: &Fleet, number: usize) {
-    wait_for("the node declines to lead", PATIENCE, || {
+    wait_for("the node declines to lead", FLEET_TIMEOUT, || {
         let status = fleet.status_of(number)?;
         let mut nodes = status.nodes.iter();
         let own_status = nodes.find(|node| node.id == fleet.node(number).id());
@@ -86,45 +86,45 @@ fn wait_leaderless(fleet: &Fleet, number: usize) {
 #[test]
 #[ignore = "needs root"]
 fn follows_but_never_leads_a_fleet_that_needs_ec2() {
-    let (mut fleet, cloud) = Fleet::builder().start_beside_ec2();
+    let (mut fleet, cloud) = Fleet::builder().start_with_ec2();
     let (address, instance) = fleet.outside().run(|| {
-        let instance = cloud.add(&cloud.add_group("web"), &[("role", "web")]);
+        let instance = cloud.launch_instance(&cloud.add_security_group("web"), &[("role", "web")]);
         (format!("{}:8080", cloud.private_ip(&instance)), instance)
     });
-    let _server = Backend::start(fleet.outside(), address.parse().unwrap(), &instance);
+    let _server = BackendServer::start(fleet.outside(), address.parse().unwrap(), &instance);
     let spec = format!(
         "version: 1
 frontends: [{{name: web, binds: [{{address: node, port: {}}}], default_backend: app}}]
 backends: [{{name: app, health_check: {{type: tcp}}, sources: [{{ec2: {{tags: {{role: web}}, port: 8080}}}}]}}]
 ",
-        fleet.node(1).traffic().port()
+        fleet.node(1).traffic_address().port()
     );
-    fleet.apply_everywhere(1, &spec);
+    fleet.apply_and_wait(1, &spec);
     // The lowest IDs would normally win the election.
     for number in [1, 2] {
-        fleet.node_mut(number).settings_mut().program = hafleet_without_ec2();
-        fleet.restart(number);
+        fleet.node_mut(number).settings_mut().binary = hafleet_without_ec2();
+        fleet.restart_agent(number);
     }
-    wait_for("the full binary leads", PATIENCE, || {
+    wait_for("the full binary leads", FLEET_TIMEOUT, || {
         let leader = fleet.leader();
         (leader == 3).then_some(()).ok_or(format!("node {leader}"))
     });
-    fleet.apply_everywhere(1, &format!("{spec}# applied through a follower\n"));
-    fleet.wait_answered_by(&fleet.numbers(), &[&instance]);
+    fleet.apply_and_wait(1, &format!("{spec}# applied through a follower\n"));
+    fleet.wait_routes_to_names(&fleet.node_numbers(), &[&instance]);
 
     // Two of three nodes are a quorum, and still elect no leader.
     fleet.kill_agent(3);
     wait_leaderless(&fleet, 1);
     wait_leaderless(&fleet, 2);
-    while_it_lasts(Instant::now(), Duration::from_secs(4), || {
+    repeat_for(Instant::now(), Duration::from_secs(4), || {
         let leadership = fleet.status_of(1).unwrap().leadership.unwrap();
         assert_eq!(leadership.leader, "");
     });
-    fleet.wait_answered_by(&fleet.numbers(), &[&instance]);
+    fleet.wait_routes_to_names(&fleet.node_numbers(), &[&instance]);
 
     // Once the spec no longer needs EC2, the remaining node without the feature may lead.
-    fleet.node_mut(2).settings_mut().program = hafleet();
-    fleet.restart(2);
+    fleet.node_mut(2).settings_mut().binary = hafleet_binary();
+    fleet.restart_agent(2);
     assert_eq!(fleet.leader(), 2);
     fleet.apply(1, &fleet.spec("static"));
     fleet.node(3).start_agent();

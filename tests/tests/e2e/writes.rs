@@ -2,7 +2,7 @@
 
 use hafleet_api::v1;
 use hafleet_tests::Fleet;
-use hafleet_tests::fleet::written;
+use hafleet_tests::fleet::committed_revision;
 
 fn revisions(fleet: &Fleet) -> Vec<v1::RevisionInfo> {
     let finished = fleet
@@ -18,11 +18,11 @@ fn write_through_a_follower_reaches_every_node() {
     let fleet = Fleet::builder().start();
     let (leader, follower) = (fleet.leader(), fleet.follower());
     let spec = fleet.spec("first");
-    fleet.apply_everywhere(follower, &spec);
-    for number in fleet.numbers() {
+    fleet.apply_and_wait(follower, &spec);
+    for number in fleet.node_numbers() {
         fleet.assert_serves(number, "first");
         let stored = fleet
-            .client_of(number)
+            .client_for(number)
             .run(&["spec", "get", "--output", "json"])
             .expect_code(0);
         assert_eq!(stored.json::<v1::GetSpecResponse>().spec, spec);
@@ -38,7 +38,7 @@ fn write_through_a_follower_reaches_every_node() {
 #[test]
 #[ignore = "needs root"]
 fn identical_spec_creates_no_revision() {
-    let (fleet, revision) = Fleet::serving();
+    let (fleet, revision) = Fleet::start_serving();
     let repeated = fleet
         .client()
         .apply(&fleet.spec("first"), &[])
@@ -52,9 +52,9 @@ fn identical_spec_creates_no_revision() {
 #[test]
 #[ignore = "needs root"]
 fn history_records_author_and_comment_and_allows_rollback() {
-    let (fleet, first) = Fleet::serving();
+    let (fleet, first) = Fleet::start_serving();
     let client = fleet.client();
-    let second = written(&client.apply(
+    let second = committed_revision(&client.apply(
         &fleet.spec("second"),
         &["-m", "a better marker", "--wait", "60s"],
     ));
@@ -84,7 +84,7 @@ fn history_records_author_and_comment_and_allows_rollback() {
         "{diff}"
     );
 
-    let third = written(&client.run(&["spec", "rollback", &first, "--output", "json"]));
+    let third = committed_revision(&client.run(&["spec", "rollback", &first, "--output", "json"]));
     fleet.wait_converged(&third);
     fleet.wait_served("first");
     let text = client.run(&["spec", "get"]).expect_code(0);
@@ -95,7 +95,7 @@ fn history_records_author_and_comment_and_allows_rollback() {
 #[test]
 #[ignore = "needs root"]
 fn plan_reports_each_nodes_action_without_applying() {
-    let (fleet, revision) = Fleet::serving();
+    let (fleet, revision) = Fleet::start_serving();
     let plan = |spec: &str| {
         let file = fleet.scratch().file("plan.yaml", spec);
         let path = file.display().to_string();
@@ -130,10 +130,10 @@ fn plan_reports_each_nodes_action_without_applying() {
 #[test]
 #[ignore = "needs root"]
 fn one_of_many_conditional_writes_wins() {
-    let (fleet, first) = Fleet::serving();
+    let (fleet, first) = Fleet::start_serving();
     let write = &|number: usize| {
         let spec = fleet.spec(&format!("writer-{number}"));
-        let client = fleet.client_of(1 + number % 3);
+        let client = fleet.client_for(1 + number % 3);
         client.apply(&spec, &["--expect", &first])
     };
     let results: Vec<_> = std::thread::scope(|scope| {
@@ -155,18 +155,18 @@ fn one_of_many_conditional_writes_wins() {
     }
     assert_eq!((count_with_code(0), count_with_code(3)), (1, 8));
     assert_eq!(revisions(&fleet).len(), 2);
-    fleet.wait_converged(&fleet.current(1));
+    fleet.wait_converged(&fleet.spec_revision(1));
 }
 
 #[test]
 #[ignore = "needs root"]
 fn rejected_writes_change_nothing() {
-    let (fleet, first) = Fleet::serving();
+    let (fleet, first) = Fleet::start_serving();
     let client = fleet.client();
-    let second = written(&client.apply(&fleet.spec("second"), &["--expect", &first]));
+    let second = committed_revision(&client.apply(&fleet.spec("second"), &["--expect", &first]));
     fleet.wait_converged(&second);
     let processes: Vec<_> = fleet
-        .numbers()
+        .node_numbers()
         .iter()
         .map(|number| fleet.node(*number).haproxy())
         .collect();
@@ -174,11 +174,11 @@ fn rejected_writes_change_nothing() {
     let stale = client
         .apply(&fleet.spec("third"), &["--expect", &first])
         .expect_code(3);
-    stale.expect_complaint(&[&first, &second, "--expect"]);
+    stale.expect_stderr(&[&first, &second, "--expect"]);
     let stale = client
         .run(&["spec", "rollback", &first, "--expect", &first])
         .expect_code(3);
-    stale.expect_complaint(&[&second]);
+    stale.expect_stderr(&[&second]);
 
     for arguments in [
         &["spec", "get", "9.9"][..],
@@ -187,22 +187,22 @@ fn rejected_writes_change_nothing() {
     ] {
         client
             .run(arguments)
-            .expect_refusal(1, &["no revision 9.9", "spec history"]);
+            .expect_failure(1, &["no revision 9.9", "spec history"]);
     }
     client
         .run(&["spec", "get", "newest"])
-        .expect_refusal(2, &["newest", "TERM.SEQUENCE"]);
+        .expect_failure(2, &["newest", "TERM.SEQUENCE"]);
 
     let missing = fleet
         .spec("third")
         .replace("default_backend: app", "default_backend: application");
     let rejected = client.apply(&missing, &[]).expect_code(2);
-    rejected.expect_complaint(&["spec.yaml:", "frontends[0].default_backend", "application"]);
+    rejected.expect_stderr(&["spec.yaml:", "frontends[0].default_backend", "application"]);
     let unknown = fleet
         .spec("third")
         .replace("default_backend", "defaultbackend");
     let rejected = client.apply(&unknown, &[]).expect_code(2);
-    rejected.expect_complaint(&[
+    rejected.expect_stderr(&[
         "spec.yaml:6:",
         "defaultbackend",
         "Did you mean",
@@ -212,21 +212,21 @@ fn rejected_writes_change_nothing() {
         .spec("third")
         .replace("set-header x-marker", "set-heather x-marker");
     let rejected = client.apply(&misspelled, &[]).expect_code(2);
-    rejected.expect_complaint(&["spec.yaml:8:", "frontends[0].raw[0]", "set-heather"]);
+    rejected.expect_stderr(&["spec.yaml:8:", "frontends[0].raw[0]", "set-heather"]);
 
-    fleet.authority().person("eve", "viewer");
+    fleet.ca().issue_user("eve", "viewer");
     let viewer = fleet.client_as("eve", &[1, 2, 3]);
     viewer.run(&["status"]).expect_code(0);
     viewer
         .apply(&fleet.spec("third"), &[])
-        .expect_refusal(3, &["eve", "admin"]);
+        .expect_failure(3, &["eve", "admin"]);
 
     let history = revisions(&fleet);
     assert_eq!(
         history.iter().map(|info| &info.revision).collect::<Vec<_>>(),
         [&second, &first]
     );
-    for (number, process) in fleet.numbers().into_iter().zip(processes) {
+    for (number, process) in fleet.node_numbers().into_iter().zip(processes) {
         fleet.assert_serves(number, "second");
         assert_eq!(
             fleet.node(number).haproxy(),
@@ -253,7 +253,7 @@ fn concurrent_partial_edits_are_all_applied() {
     );
     client
         .run(&["server", "add", "a/n", "10.9.9.1:80"])
-        .expect_refusal(2, &["no spec yet", "hafleet apply FILE"]);
+        .expect_failure(2, &["no spec yet", "hafleet apply FILE"]);
     client.apply(&spec, &["--wait", "30s"]).expect_code(0);
     std::thread::scope(|scope| {
         for number in 1..=20 {
@@ -262,7 +262,7 @@ fn concurrent_partial_edits_are_all_applied() {
                 let backend = if number % 2 == 0 { "a" } else { "b" };
                 let server = format!("{backend}/n{number}");
                 let address = format!("10.9.9.{number}:80");
-                let client = fleet.client_of(number % 3 + 1);
+                let client = fleet.client_for(number % 3 + 1);
                 client
                     .run(&["server", "add", &server, &address])
                     .expect_code(0);
@@ -282,7 +282,7 @@ fn concurrent_partial_edits_are_all_applied() {
     assert!(repeated.expect_code(0).stdout.contains("nothing was written"));
     client
         .run(&["backend", "add", "a", "balance=leastconn"])
-        .expect_refusal(2, &["`balance` is roundrobin", "hafleet backend set"]);
+        .expect_failure(2, &["`balance` is roundrobin", "hafleet backend set"]);
     let invalid = client.run(&["server", "set", "a/n2", "port=0"]);
     assert!(invalid.code == Some(2) && invalid.stderr.contains("port"), "{invalid}");
     client.run(&["server", "remove", "a/n2"]).expect_code(0);
@@ -304,19 +304,19 @@ fn spec_that_fails_a_routing_test_is_rejected() {
         let spec = with_test("first", "app").replace("    default_backend:", &route);
         spec.replace("\nbackends:\n", "\nbackends:\n  - {name: other}\n")
     };
-    fleet.apply_everywhere(1, &with_route("b.test"));
+    fleet.apply_and_wait(1, &with_route("b.test"));
     // Routing tests run even if the change needs no reload, and HAProxy is certain to accept it.
     let rejected = client.apply(&with_route("a.test"), &[]);
-    rejected.expect_refusal(2, &["wanted backend app, found backend other"]);
-    fleet.apply_everywhere(1, &with_test("first", "app"));
+    rejected.expect_failure(2, &["wanted backend app, found backend other"]);
+    fleet.apply_and_wait(1, &with_test("first", "app"));
 
     let mismatch = "wanted backend other, found backend app, by frontends[0].default_backend";
     // They also run if only the tests change.
     let rejected = client.apply(&with_test("first", "other"), &[]);
-    rejected.expect_refusal(2, &[mismatch]);
+    rejected.expect_failure(2, &[mismatch]);
     let misrouted = with_test("second", "other");
     let rejected = client.apply(&misrouted, &[]);
-    rejected.expect_refusal(2, &["tests[0]", mismatch, "--without-tests"]);
+    rejected.expect_failure(2, &["tests[0]", mismatch, "--without-tests"]);
     fleet.assert_serves(1, "first");
     let passed = client.apply(&misrouted, &["--without-tests", "--wait", "30s"]);
     passed.expect_code(0);
@@ -327,11 +327,11 @@ fn spec_that_fails_a_routing_test_is_rejected() {
     let change = ["backend", "set", "app", "balance=leastconn", "--yes"];
     client
         .run(&change)
-        .expect_refusal(2, &[mismatch, "--without-tests"]);
+        .expect_failure(2, &[mismatch, "--without-tests"]);
     let change = [&change[..], &["--without-tests"]].concat();
     client.run(&change).expect_code(0);
 
-    fleet.authority().person("eve", "viewer");
+    fleet.ca().issue_user("eve", "viewer");
     let route_args = ["route", "http://a.test:8080/x", "--output", "json"];
     let result = fleet.client_as("eve", &[1]).run(&route_args).expect_code(0);
     let route: v1::GetRouteResponse = result.json();

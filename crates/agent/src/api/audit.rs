@@ -1,6 +1,6 @@
 //! The `ListAudit` handler, which merges the audit logs of all live nodes.
 
-use hafleet_api::call::Answer;
+use hafleet_api::call::RpcResult;
 use hafleet_api::v1;
 use hafleet_state::{Fleet, Peer};
 use tonic::{Request, Response};
@@ -8,17 +8,17 @@ use tonic::{Request, Response};
 use crate::audit::AuditLog;
 
 /// The number of records returned if the request sets no limit.
-const USUAL_LIMIT: u32 = 100;
+const DEFAULT_LIMIT: u32 = 100;
 
 /// Returns the most recent records, newest first according to each node's clock.
 pub(crate) async fn list(
     fleet: &Fleet,
     audit: &AuditLog,
     request: Request<v1::ListAuditRequest>,
-) -> Answer<v1::ListAuditResponse> {
+) -> RpcResult<v1::ListAuditResponse> {
     let request = request.into_inner();
     let limit = match request.limit {
-        0 => USUAL_LIMIT,
+        0 => DEFAULT_LIMIT,
         limit => limit,
     };
     let count = usize::try_from(limit).unwrap_or(usize::MAX);
@@ -26,7 +26,7 @@ pub(crate) async fn list(
     let mut missing = Vec::new();
     if !request.this_node_only {
         let fetch_records = |node| Peer::audit(&fleet.cluster, node, limit);
-        missing = fleet.ask_others(fetch_records, &mut records).await;
+        missing = fleet.query_peers(fetch_records, &mut records).await;
         let time = |record: &v1::AuditRecord| record.at.as_ref().map(|at| (at.seconds, at.nanos));
         records.sort_by_key(|record| std::cmp::Reverse(time(record)));
         records.truncate(count);

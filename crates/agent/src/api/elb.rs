@@ -1,4 +1,4 @@
-//! The agent's side of the ELB gateway ([`hafleet_gateways::elb`]). It serves Elastic Load Balancing API calls from the
+//! The agent's side of the ELB gateway ([`hafleet_gateways::elb_config`]). It serves Elastic Load Balancing API calls from the
 //! fleet's spec.
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -6,19 +6,19 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use async_trait::async_trait;
-use hafleet_api::query::Terms;
+use hafleet_api::query::QueryOptions;
 use hafleet_api::{Failure, Gate, v1};
-use hafleet_aws::{AskEc2, ConnectEc2, Ec2Settings};
-use hafleet_changes::EMPTY;
-use hafleet_gateways::elb::{Elb, Known, Settings, wanted};
-use hafleet_haproxy::elb::places::Known as Places;
-use hafleet_identity::Visitors;
-use hafleet_kit::occupy;
+use hafleet_aws::{Ec2Api, Ec2Factory, Ec2Settings};
+use hafleet_changes::EMPTY_SPEC;
+use hafleet_gateways::elb::{Elb, FleetSnapshot, Settings, stats_request};
+use hafleet_haproxy::elb::instances::AddressContext as Places;
+use hafleet_identity::HttpIncoming;
+use hafleet_kit::block_in_place;
 use hafleet_model::report::Capability;
 use hafleet_model::secrets::{AccessKey, CertificateName, Confidential};
 use hafleet_model::spec::{LoadBalancer, load};
 use hafleet_model::{DocumentKind, Revision, Spec, with_causes};
-use hafleet_query::Asked;
+use hafleet_query::GatheredParts;
 use tokio_util::sync::CancellationToken;
 
 use super::AdminApi;
@@ -26,19 +26,19 @@ use crate::config::LimitsConfig;
 use crate::ports::Port;
 
 /// The time to wait for the leader's write to be replicated to this node.
-const FOLLOWING: Duration = Duration::from_secs(5);
+const REPLICATION_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// The timeout for querying instance states from EC2.
 const EC2_TIMEOUT: Duration = Duration::from_secs(5);
 /// The maximum number of earlier specs that are parsed to find a previously registered instance. Specs that do not
 /// mention the instance are cheap to skip and do not count.
-const EARLIER: usize = 100;
+const MAX_EARLIER_SPECS: usize = 100;
 
 /// Serves the ELB listener, if one is configured, until `stop` is cancelled.
 pub(crate) async fn serve(
     endpoint: Option<(Settings, Port)>,
     api: AdminApi,
-    ec2: ConnectEc2,
+    ec2: Ec2Factory,
     gate: Gate,
     limits: LimitsConfig,
     stop: CancellationToken,
@@ -49,60 +49,60 @@ pub(crate) async fn serve(
     };
     let listener = port.listen().await;
     let tls = config.has_tls().then_some(&api.credentials);
-    let incoming = Visitors::listen(listener, tls.map(Arc::as_ref), limits.connections(), None);
+    let incoming = HttpIncoming::listen(listener, tls.map(Arc::as_ref), limits.connections(), None);
     let incoming = incoming.map_err(|error| with_causes(&error))?;
     tracing::info!(address = %config.listen, tls = config.has_tls(), "listening for ELB API requests");
     let ec2 = ec2(Ec2Settings {
         lifecycle: false,
         ..Ec2Settings::default()
     });
-    let adapter = Arc::new(AgentElb { api, ec2 });
+    let adapter = Arc::new(ElbAdapter { api, ec2 });
     let deadline = limits.requests().message_deadline;
     hafleet_gateways::elb::serve(incoming, adapter, gate, deadline, stop).await;
     Ok(())
 }
 
 /// Implements [`Elb`] with the administration API.
-struct AgentElb {
+struct ElbAdapter {
     api: AdminApi,
-    ec2: Arc<dyn AskEc2>,
+    ec2: Arc<dyn Ec2Api>,
 }
 
 #[async_trait]
-impl Elb for AgentElb {
-    fn key(&self, id: &str) -> Option<AccessKey> {
+impl Elb for ElbAdapter {
+    fn access_key(&self, id: &str) -> Option<AccessKey> {
         let id = CertificateName::new(id).ok()?;
         self.api
             .fleet
             .secrets
-            .open()
+            .decrypt_newest()
             .ok()?
             .access_keys()
             .get(&id)
             .cloned()
     }
 
-    fn known(&self) -> Result<Known, Failure> {
+    fn snapshot(&self) -> Result<FleetSnapshot, Failure> {
         let api = &self.api;
         let document = api.fleet.specs.document();
         let loaded = match &document {
             Some(document) => api.fleet.specs.read(document),
-            None => load(EMPTY).map(Arc::new),
+            None => load(EMPTY_SPEC).map(Arc::new),
         };
-        let secrets = api.fleet.secrets.open().map_err(Failure::from)?;
+        let secrets = api.fleet.secrets.decrypt_newest().map_err(Failure::from)?;
         let node = api.local.renderer.inspector.node();
 
-        Ok(Known {
+        Ok(FleetSnapshot {
             revision: document.map(|document| document.revision()),
             loaded: loaded.map_err(Failure::InvalidSpec)?,
-            endpoints: api.fleet.endpoints.newest().found.endpoints,
+            endpoints: api.fleet.endpoints.newest().readable.endpoints,
             certificates: secrets.iter().map(|(name, _)| name.to_string()).collect(),
             address: node.address.to_string(),
-            outdated: api.fleet.nodes_without(Capability::Spec03),
+            outdated_nodes: api.fleet.nodes_without(Capability::Spec03),
         })
     }
 
-    async fn places(&self, balancers: &[LoadBalancer]) -> Places {
+    async fn address_context(&self, balancers: &[LoadBalancer]) -> Places {
         let resolver = &self.api.local.renderer.resolver;
         let spec = self.api.fleet.specs.newest();
         let spec = spec.map(|loaded| loaded.spec.clone()).unwrap_or_default();
@@ -110,7 +110,7 @@ impl Elb for AgentElb {
             load_balancers: balancers.to_vec(),
             ..spec
         };
-        resolver.look_up(&spec).await;
+        resolver.resolve_new(&spec).await;
         resolver.known()
     }
 
@@ -135,11 +135,11 @@ impl Elb for AgentElb {
             }
             Err(status) => match hafleet_api::failure::newest_revision(&status) {
                 Some(newest) => (Some(newest), false),
-                None => return Err(Failure::Answered(Box::new(status))),
+                None => return Err(Failure::Remote(Box::new(status))),
             },
         };
         if let Some(newest) = newest {
-            self.follow(DocumentKind::Spec, newest).await;
+            self.wait_for_revision(DocumentKind::Spec, newest).await;
         }
         Ok(is_written)
     }
@@ -151,7 +151,7 @@ impl Elb for AgentElb {
             ..v1::PutCertificateRequest::default()
         };
         let written = self.api.client().put_certificate(request).await;
-        self.settled(written).await
+        self.wait_for_secrets(written).await
     }
 
     async fn remove_certificate(&self, name: &str) -> Result<(), Failure> {
@@ -160,12 +160,12 @@ impl Elb for AgentElb {
             ..v1::RemoveCertificateRequest::default()
         };
         let written = self.api.client().remove_certificate(request).await;
-        self.settled(written).await
+        self.wait_for_secrets(written).await
     }
 
     fn certificate(&self, name: &str) -> Option<Confidential> {
         let name = CertificateName::new(name).ok()?;
-        let secrets = self.api.fleet.secrets.open();
+        let secrets = self.api.fleet.secrets.decrypt_newest();
         secrets.ok()?.get(&name).cloned()
     }
 
@@ -179,13 +179,13 @@ impl Elb for AgentElb {
                 load_balancer.name == balancer && instances.any(|id| id == instance)
             })
         };
-        occupy(|| {
+        block_in_place(|| {
             let headers = cluster.history(kind).unwrap_or_default().into_iter();
             let earlier = headers.filter_map(|header| {
                 let document = cluster.revision(kind, header.stamp.revision).ok()??;
                 Some(document).filter(|document| document.body().contains(instance))
             });
-            let mut specs = earlier.take(EARLIER);
+            let mut specs = earlier.take(MAX_EARLIER_SPECS);
             specs.any(|document| load(document.body()).is_ok_and(|loaded| has_instance(&loaded.spec)))
         })
     }
@@ -208,36 +208,36 @@ impl Elb for AgentElb {
         }
     }
 
-    async fn servers(&self, backends: BTreeSet<String>) -> Asked {
+    async fn server_stats(&self, backends: BTreeSet<String>) -> GatheredParts {
         self.api
             .queries
-            .ask(&wanted(backends), Terms::default())
+            .gather(&stats_request(backends), QueryOptions::default())
             .await
     }
 }
 
-impl AgentElb {
+impl ElbAdapter {
     /// Waits until the certificate change in `response` has been replicated to this node.
-    async fn settled(
+    async fn wait_for_secrets(
         &self,
         response: Result<tonic::Response<v1::WriteCertificateResponse>, tonic::Status>,
     ) -> Result<(), Failure> {
-        let response = response.map_err(|status| Failure::Answered(Box::new(status)))?;
+        let response = response.map_err(|status| Failure::Remote(Box::new(status)))?;
         let revision = response.into_inner().revision.unwrap_or_default().revision;
         if let Ok(revision) = revision.parse() {
-            self.follow(DocumentKind::Secrets, revision).await;
+            self.wait_for_revision(DocumentKind::Secrets, revision).await;
         }
         Ok(())
     }
 
     /// Waits until this node has `revision` of a document, so that clients can read their own writes here.
-    async fn follow(&self, kind: DocumentKind, revision: Revision) {
+    async fn wait_for_revision(&self, kind: DocumentKind, revision: Revision) {
         let mut newest = self.api.fleet.cluster.document(kind);
         let replicated = newest.wait_for(|document| {
             let document = document.as_ref();
             document.is_some_and(|document| document.revision() >= revision)
         });
         // The response is correct even if replication times out.
-        let _ = tokio::time::timeout(FOLLOWING, replicated).await;
+        let _ = tokio::time::timeout(REPLICATION_TIMEOUT, replicated).await;
     }
 }

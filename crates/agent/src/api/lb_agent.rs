@@ -5,15 +5,15 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use async_trait::async_trait;
-use hafleet_api::query::{Questions as _, Terms};
+use hafleet_api::query::{QueryHandler as _, QueryOptions};
 use hafleet_api::{Failure, Gate, v1};
 use hafleet_cluster::View;
 use hafleet_dataplane::{LocalConfig, LocalConfigError};
-use hafleet_gateways::lb_agent::{Keys, LbAgent, Local, Scope, Sent, Settings};
-use hafleet_identity::{Visitors, WhichUser};
+use hafleet_gateways::lb_agent::{AuthConfig, LbAgent, LoopbackIdentity, Scope, PostedConfig, Settings};
+use hafleet_identity::{HttpIncoming, UidLookup};
 use hafleet_model::report::ApplyState;
 use hafleet_model::{Revision, Spec, spec, with_causes};
-use hafleet_query::{Asked, Missing};
+use hafleet_query::{GatheredParts, Missing};
 use tokio::net::TcpStream;
 use tokio::time::timeout;
 use tokio_util::sync::CancellationToken;
@@ -25,10 +25,10 @@ use crate::ports::Port;
 /// The maximum number of attempts to write a configuration when the spec changes concurrently.
 const MAX_ATTEMPTS: u32 = 3;
 /// The time allowed for this node's HAProxy to apply a spec: two reloads and the delay between them.
-const APPLYING: Duration = Duration::from_secs(25);
+const APPLY_TIMEOUT: Duration = Duration::from_secs(25);
 
 /// Implements [`LbAgent`] with the administration API.
-struct AgentLb {
+struct LbAgentAdapter {
     api: AdminApi,
     scope: Scope,
 }
@@ -48,15 +48,15 @@ pub(crate) async fn serve(
     let listener = port.listen().await;
 
     let tls = config.tls.then_some(&api.credentials);
-    let incoming = Visitors::listen(
+    let incoming = HttpIncoming::listen(
         listener,
         tls.map(Arc::as_ref),
         limits.connections(),
-        which_user(config.keys(), &api),
+        local_user_resolver(config.auth_config(), &api),
     );
     let incoming = incoming.map_err(|error| with_causes(&error))?;
     tracing::info!(address = %config.listen, tls = config.tls, "listening for lb-agent requests");
-    let adapter = AgentLb {
+    let adapter = LbAgentAdapter {
         api,
         scope: config.scope,
     };
@@ -68,19 +68,19 @@ pub(crate) async fn serve(
 
 /// Returns a function that identifies the local user behind a connection, or `None` if loopback callers are not
 /// trusted.
-fn which_user(auth: Keys, api: &AdminApi) -> Option<WhichUser> {
+fn local_user_resolver(auth: AuthConfig, api: &AdminApi) -> Option<UidLookup> {
     let inspector = api.local.renderer.inspector.clone();
     let users = auth.users;
-    let trusts_loopback = auth.local != Local::Refused;
+    let trusts_loopback = auth.local != LoopbackIdentity::Rejected;
     trusts_loopback.then(|| {
-        Arc::new(move |stream: &TcpStream| inspector.local_user(stream, |uid| users.has(uid))) as _
+        Arc::new(move |stream: &TcpStream| inspector.local_user(stream, |uid| users.contains(uid))) as _
     })
 }
 
 #[async_trait]
-impl LbAgent for AgentLb {
-    async fn configure(&self, posted: Sent) -> Result<Option<Revision>, Failure> {
-        let Sent {
+impl LbAgent for LbAgentAdapter {
+    async fn configure(&self, posted: PostedConfig) -> Result<Option<Revision>, Failure> {
+        let PostedConfig {
             configuration,
             author,
             comment,
@@ -97,45 +97,45 @@ impl LbAgent for AgentLb {
         }
     }
 
-    async fn servers(&self, backend: &str, scope: Scope) -> Asked {
-        let request = hafleet_gateways::lb_agent::wanted([backend.to_owned()].into());
+    async fn server_stats(&self, backend: &str, scope: Scope) -> GatheredParts {
+        let request = hafleet_gateways::lb_agent::stats_request([backend.to_owned()].into());
         if scope == Scope::Fleet {
-            return self.api.queries.ask(&request, Terms::default()).await;
+            return self.api.queries.gather(&request, QueryOptions::default()).await;
         }
         match self.api.queries.part(request).await {
-            Ok(part) => Asked {
+            Ok(part) => GatheredParts {
                 parts: vec![part],
-                ..Asked::default()
+                ..GatheredParts::default()
             },
-            Err(failure) => Asked {
+            Err(failure) => GatheredParts {
                 missing: vec![Missing {
                     node_id: self.api.fleet.node.to_string(),
                     reason: failure.to_string(),
                 }],
-                ..Asked::default()
+                ..GatheredParts::default()
             },
         }
     }
 }
 
-impl AgentLb {
+impl LbAgentAdapter {
     async fn configure_node(
         &self,
         configuration: &str,
         author: String,
         comment: String,
     ) -> Result<(), Failure> {
-        let spec = spec::of_haproxy_cfg(configuration, &Spec::default());
+        let spec = spec::wrap_haproxy_cfg(configuration, &Spec::default());
         self.api.changes.check_local_config(&spec).await?;
         let result = self
             .api
             .local
             .local_config
-            .give(LocalConfig::new(spec, author, comment))
+            .apply(LocalConfig::new(spec, author, comment))
             .await;
         result.map_err(|error| match error {
-            LocalConfigError::Slow => Failure::TimedOut(error.to_string()),
-            LocalConfigError::Keep { .. } | LocalConfigError::Refused(_) => {
+            LocalConfigError::TimedOut => Failure::TimedOut(error.to_string()),
+            LocalConfigError::Persist { .. } | LocalConfigError::Rejected(_) => {
                 Failure::Internal(error.to_string())
             }
         })
@@ -146,15 +146,15 @@ impl AgentLb {
         configuration: &str,
         comment: String,
     ) -> Result<Revision, Failure> {
-        if let Some(local_config) = self.api.local.local_config.newest() {
+        if let Some(local_config) = self.api.local.local_config.current() {
             return Err(Failure::HasOwnConfiguration {
                 node: self.api.fleet.node.clone(),
-                own: local_config.words(),
+                own: local_config.describe(),
             });
         }
         let mut attempts = 1;
         let written = loop {
-            let written = self.write(configuration, &comment).await;
+            let written = self.write_spec(configuration, &comment).await;
             match written {
                 Err(failure) if failure.is_conflict() && attempts < MAX_ATTEMPTS => attempts += 1,
                 written => break written?,
@@ -172,12 +172,12 @@ impl AgentLb {
                 written.stored_by.join(", ")
             )));
         }
-        self.applied(revision).await.map(|()| revision)
+        self.wait_until_applied(revision).await.map(|()| revision)
     }
 
     /// Writes `configuration` as the fleet's spec, keeping the current DNS records and rollout settings. The change
     /// skips the staged rollout, because lb-agent clients wait for it to take effect.
-    async fn write(
+    async fn write_spec(
         &self,
         configuration: &str,
         comment: &str,
@@ -198,7 +198,7 @@ impl AgentLb {
         };
         let expected = current.map(|current| current.revision().to_string());
         let request = v1::ApplySpecRequest {
-            spec: spec::of_haproxy_cfg(configuration, &previous),
+            spec: spec::wrap_haproxy_cfg(configuration, &previous),
             expected_revision: expected.unwrap_or_default(),
             comment: comment.to_owned(),
             now: true,
@@ -207,15 +207,15 @@ impl AgentLb {
             ..v1::ApplySpecRequest::default()
         };
         let written = self.api.client().apply_spec(request).await;
-        let written = written.map_err(|status| Failure::Answered(Box::new(status)))?;
+        let written = written.map_err(|status| Failure::Remote(Box::new(status)))?;
         Ok(written.into_inner())
     }
 
     /// Waits until this node's HAProxy runs `revision` or a later one.
-    async fn applied(&self, revision: Revision) -> Result<(), Failure> {
+    async fn wait_until_applied(&self, revision: Revision) -> Result<(), Failure> {
         let mut view = self.api.fleet.cluster.view();
         let apply_outcome = |view: &View| {
-            let apply = view.own().map(|own| own.report.apply.clone())?;
+            let apply = view.local_member().map(|own| own.report.apply.clone())?;
             match apply {
                 apply if apply.running().is_some_and(|running| running >= revision) => Some(Ok(())),
                 ApplyState::Failed {
@@ -227,7 +227,7 @@ impl AgentLb {
             }
         };
         let final_view = view.wait_for(|view| apply_outcome(view).is_some());
-        let final_view = timeout(APPLYING, final_view).await;
+        let final_view = timeout(APPLY_TIMEOUT, final_view).await;
         let final_view = final_view.ok().and_then(Result::ok);
         match final_view.as_deref().and_then(|view| apply_outcome(view)) {
             Some(Ok(())) => Ok(()),
@@ -236,7 +236,7 @@ impl AgentLb {
                 self.api.fleet.node
             ))),
             None => Err(Failure::TimedOut(format!(
-                "{revision} is the fleet's spec now, and HAProxy of {} was not brought to it within {APPLYING:?}; `hafleet status` tells how it goes",
+                "{revision} is the fleet's spec now, and HAProxy of {} was not brought to it within {APPLY_TIMEOUT:?}; `hafleet status` tells how it goes",
                 self.api.fleet.node
             ))),
         }

@@ -4,7 +4,7 @@
 //! that the leader or a specific node must handle reaches the table only on that node ([`hafleet_api::relay`]).
 //!
 //! - [`query`]: queries across all load balancers.
-//! - [`lb_agent`] and [`elb`]: the agent's side of the two gateways.
+//! - [`lb_agent`] and [`elb_config`]: the agent's side of the two gateways.
 
 mod audit;
 pub(crate) mod elb;
@@ -14,12 +14,12 @@ mod traces;
 
 use std::sync::Arc;
 
-use hafleet_api::relay::OwnClient;
+use hafleet_api::relay::InProcessClient;
 use hafleet_api::v1;
 use hafleet_api::v1::admin_server::Admin;
 use hafleet_changes::rpc::{plan, rollouts, routes, specs};
 use hafleet_changes::{Changes, Rollouts};
-use hafleet_controllers::blocklist::controller::Blocklist;
+use hafleet_controllers::blocklist::controller::BlocklistHandle;
 use hafleet_controllers::certificates::acme::requests::AcmeHandle;
 use hafleet_controllers::certificates::served::ServedCertificates;
 use hafleet_controllers::certificates::writer::CertificateWriter;
@@ -27,8 +27,8 @@ use hafleet_controllers::certificates::{self, access_keys, acme};
 use hafleet_controllers::discovery::requests::DiscoveryHandle;
 use hafleet_controllers::dns::requests::DnsHandle;
 use hafleet_controllers::members::departure;
-use hafleet_controllers::members::leave::{self, Leaving};
-use hafleet_controllers::rate_limits::controller::Counts;
+use hafleet_controllers::members::leave::{self, LeaveSignal};
+use hafleet_controllers::rate_limits::controller::FleetCounts;
 use hafleet_controllers::{blocklist, discovery, dns, overrides, rate_limits};
 use hafleet_dataplane::{LocalNode, rpc as node_rpc};
 use hafleet_identity::Credentials;
@@ -50,14 +50,14 @@ pub(crate) struct AdminApi {
     pub(crate) changes: Changes,
     pub(crate) rollouts: Rollouts,
     pub(crate) permits: Permits,
-    pub(crate) blocklist: Blocklist,
+    pub(crate) blocklist: BlocklistHandle,
     pub(crate) certificates: CertificateWriter,
     pub(crate) served: ServedCertificates,
     pub(crate) acme: AcmeHandle,
     pub(crate) discovery: DiscoveryHandle,
     pub(crate) dns: DnsHandle,
-    pub(crate) leaving: Leaving,
-    pub(crate) counts: Counts,
+    pub(crate) leaving: LeaveSignal,
+    pub(crate) counts: FleetCounts,
     pub(crate) status: StatusSource,
     pub(crate) queries: QueryApi,
     pub(crate) trust: TrustApi,
@@ -69,7 +69,7 @@ pub(crate) struct AdminApi {
 
 impl AdminApi {
     /// Returns a client of this API that acts for the current caller. Its calls are relayed like any others.
-    pub(crate) fn client(&self) -> OwnClient<Self> {
+    pub(crate) fn client(&self) -> InProcessClient<Self> {
         hafleet_api::relay::client(self.clone(), Arc::new(self.fleet.clone()))
     }
 }
@@ -79,21 +79,21 @@ macro_rules! rpc_table {
     ($($call:ident($request:ident) -> $response:ident: $($handler:ident)::+($($handle:ident $(($($none:tt)*))?),*);)*) => {
         #[tonic::async_trait]
         impl Admin for AdminApi {
-            type WatchStatusStream = status::Watch;
+            type WatchStatusStream = status::StatusStream;
 
             async fn watch_status(
                 &self,
                 request: Request<v1::WatchStatusRequest>,
-            ) -> Result<Response<status::Watch>, Status> {
+            ) -> Result<Response<status::StatusStream>, Status> {
                 status::watch(&self.status, request).await
             }
 
-            type WatchDepartureStream = departure::Watch;
+            type WatchDepartureStream = departure::DepartureStream;
 
             async fn watch_departure(
                 &self,
                 request: Request<v1::WatchDepartureRequest>,
-            ) -> Result<Response<departure::Watch>, Status> {
+            ) -> Result<Response<departure::DepartureStream>, Status> {
                 departure::watch(&self.fleet, &self.client(), request).await
             }
 

@@ -8,12 +8,12 @@ use figment::value::Dict;
 
 use super::*;
 
-fn tests() -> PathBuf {
+fn tests_dir() -> PathBuf {
     Path::new(env!("CARGO_MANIFEST_DIR")).join("../../tests")
 }
 
 /// Reads the files in `directory`, replacing `@DIR@` with `base_dir`.
-fn files(directory: &Path, base_dir: &Path) -> Vec<(PathBuf, String)> {
+fn read_fixtures(directory: &Path, base_dir: &Path) -> Vec<(PathBuf, String)> {
     let entries = fs::read_dir(directory).unwrap().flatten();
     let base_dir = base_dir.display().to_string();
     let fixtures = entries.map(|entry| {
@@ -34,11 +34,11 @@ fn load(text: &str) -> Result<Config, String> {
 fn released_configs_still_load() {
     let base_dir = tempfile::tempdir().unwrap();
     fs::write(base_dir.path().join("update.secret"), "c2VjcmV0").unwrap();
-    let releases = fs::read_dir(tests().join("released")).unwrap().flatten();
+    let releases = fs::read_dir(tests_dir().join("released")).unwrap().flatten();
     let folders = releases.map(|release| release.path().join("agent-files"));
     let mut count = 0;
     for folder in folders.filter(|folder| folder.is_dir()) {
-        for (path, text) in files(&folder, base_dir.path()) {
+        for (path, text) in read_fixtures(&folder, base_dir.path()) {
             if let Err(error) = load(&text) {
                 panic!("{}: {error}", path.display());
             }
@@ -51,7 +51,7 @@ fn released_configs_still_load() {
 #[test]
 fn fixtures_cover_every_key() {
     let mut covered: BTreeSet<String> = BTreeSet::new();
-    for (_, text) in files(&tests().join("agent-files"), Path::new("/")) {
+    for (_, text) in read_fixtures(&tests_dir().join("agent-files"), Path::new("/")) {
         let file: Dict = Figment::from(Toml::string(&text)).extract().unwrap();
         for (key, value) in file {
             let section = value.as_dict().into_iter().flat_map(Dict::keys);

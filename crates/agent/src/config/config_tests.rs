@@ -2,7 +2,7 @@ use hafleet_haproxy::{FirewallChoice, ProcessMode};
 
 use super::*;
 
-const WHOLE: &str = r#"
+const VALID_CONFIG: &str = r#"
 node_id = "lb1"
 fleet = "shop"
 address = "192.0.2.1"
@@ -27,7 +27,7 @@ fn load(text: &str) -> Result<Config, String> {
 
 #[test]
 fn loads_with_defaults() {
-    let config = load(WHOLE).unwrap();
+    let config = load(VALID_CONFIG).unwrap();
     assert_eq!(config.address(), "192.0.2.1:7440".parse().unwrap());
     assert_eq!(config.listen(), config.address());
     assert_eq!(
@@ -46,7 +46,7 @@ fn loads_with_defaults() {
 
 #[test]
 fn node_id_defaults_to_host_name() {
-    let config = load(&WHOLE.replace("node_id = \"lb1\"", "")).unwrap();
+    let config = load(&VALID_CONFIG.replace("node_id = \"lb1\"", "")).unwrap();
     assert_eq!(
         config.node_id.as_str(),
         rustix::system::uname().nodename().to_string_lossy()
@@ -55,17 +55,17 @@ fn node_id_defaults_to_host_name() {
 
 #[test]
 fn unknown_key_suggests_closest_match() {
-    let error = load(&WHOLE.replace("zone =", "zoen =")).unwrap_err();
+    let error = load(&VALID_CONFIG.replace("zone =", "zoen =")).unwrap_err();
     assert!(
         error.contains("agent.toml") && error.contains("`zoen`") && error.contains("`zone`"),
         "{error}"
     );
     // The error for a misplaced key names the correct section.
-    let error = load(&WHOLE.replace("zone =", "reload_min_interval =")).unwrap_err();
+    let error = load(&VALID_CONFIG.replace("zone =", "reload_min_interval =")).unwrap_err();
     assert!(error.contains("move it to [haproxy]"), "{error}");
-    let error = load(&WHOLE.replace("settle =", "seeds =")).unwrap_err();
+    let error = load(&VALID_CONFIG.replace("settle =", "seeds =")).unwrap_err();
     assert!(error.contains("before all sections"), "{error}");
-    let error = load(&WHOLE.replace("handover =", "hand_over =")).unwrap_err();
+    let error = load(&VALID_CONFIG.replace("handover =", "hand_over =")).unwrap_err();
     assert!(
         error.contains("haproxy") && error.contains("`handover`"),
         "{error}"
@@ -74,10 +74,10 @@ fn unknown_key_suggests_closest_match() {
 
 #[test]
 fn error_includes_invalid_value() {
-    let error = load(&WHOLE.replace("192.0.2.1", "192.0.2.400")).unwrap_err();
+    let error = load(&VALID_CONFIG.replace("192.0.2.1", "192.0.2.400")).unwrap_err();
     let expected = "address: `192.0.2.400` is not an IP address; use a value such as 192.0.2.1";
     assert!(error.contains(expected), "{error}");
-    let error = load(&WHOLE.replace("\"150ms\"", "150")).unwrap_err();
+    let error = load(&VALID_CONFIG.replace("\"150ms\"", "150")).unwrap_err();
     assert!(
         error.contains("haproxy.settle") && error.contains("150"),
         "{error}"
@@ -102,7 +102,7 @@ fn error_includes_key() {
         ("[log]", "[log", "agent.toml"),
     ];
     for (original, replacement, expected) in cases {
-        let error = load(&WHOLE.replace(original, replacement)).unwrap_err();
+        let error = load(&VALID_CONFIG.replace(original, replacement)).unwrap_err();
         assert!(error.contains(expected), "{replacement}: {error}");
     }
 }
@@ -153,12 +153,12 @@ fn published_addresses_default_to_haproxy_address() {
     use Fact::{Given, Metadata};
     use NodeAddress::{Ipv6, Private, Public};
     let default = Given("192.0.2.1".parse().unwrap());
-    let config = load(WHOLE).unwrap();
+    let config = load(VALID_CONFIG).unwrap();
     assert_eq!(config.addresses(), [(Public, default), (Private, default)].into());
     assert_eq!(config.weight, 100);
 
     let section = "weight = 0\n[addresses]\npublic = \"imds\"\nipv6 = \"2001:db8::5\"\n[haproxy]";
-    let config = load(&WHOLE.replace("[haproxy]", section)).unwrap();
+    let config = load(&VALID_CONFIG.replace("[haproxy]", section)).unwrap();
     let ipv6 = Given("2001:db8::5".parse().unwrap());
     let expected = [(Public, Metadata), (Private, default), (Ipv6, ipv6)];
     assert_eq!(config.addresses(), expected.into());
@@ -173,7 +173,7 @@ fn invalid_published_addresses_are_rejected() {
         ("private = \"0.0.0.0\"", "not a routable address"),
     ] {
         let section = format!("[addresses]\n{entry}\n[haproxy]");
-        let error = load(&WHOLE.replace("[haproxy]", &section)).unwrap_err();
+        let error = load(&VALID_CONFIG.replace("[haproxy]", &section)).unwrap_err();
         assert!(
             error.contains("addresses.") && error.contains(expected),
             "{error}"
@@ -187,7 +187,7 @@ fn tsig_keys_are_loaded_and_redacted() {
     let file = dir.path().join("secret");
     let secret = "aGFmbGVldCBzZWNyZXQga2V5IGZvciB0ZXN0cyBvbmx5";
     let section = format!("[dns_keys.\"update.example.com\"]\nsecret_file = {file:?}\n[haproxy]");
-    let text = WHOLE.replace("[haproxy]", &section);
+    let text = VALID_CONFIG.replace("[haproxy]", &section);
     let error = load(&text).unwrap_err();
     assert!(
         error.contains("dns_keys.update.example.com.secret_file"),
@@ -198,7 +198,7 @@ fn tsig_keys_are_loaded_and_redacted() {
     assert!(config.dns_keys.contains_key("update.example.com"));
     assert!(!format!("{config:?}").contains(secret));
     assert!(
-        crate::daemon::settings::settings(&config)
+        crate::daemon::settings::haproxy_settings(&config)
             .hidden
             .contains(&file)
     );
@@ -207,9 +207,9 @@ fn tsig_keys_are_loaded_and_redacted() {
 #[test]
 fn syntax_errors_from_copying_name_their_cause() {
     for (text, cause) in [
-        (WHOLE.replacen(" = ", " =\u{a0}", 1), "no-break space"),
-        (format!("```toml\n{WHOLE}```\n"), "Markdown code fence"),
-        (WHOLE.replace('\n', "\r"), "carriage return"),
+        (VALID_CONFIG.replacen(" = ", " =\u{a0}", 1), "no-break space"),
+        (format!("```toml\n{VALID_CONFIG}```\n"), "Markdown code fence"),
+        (VALID_CONFIG.replace('\n', "\r"), "carriage return"),
     ] {
         let error = load(&text).unwrap_err();
         assert!(error.contains(cause), "{error}");
@@ -218,7 +218,7 @@ fn syntax_errors_from_copying_name_their_cause() {
 
 #[test]
 fn audit_and_issuer_defaults_and_bounds() {
-    let load_with = |section: &str| load(&format!("{WHOLE}\n{section}"));
+    let load_with = |section: &str| load(&format!("{VALID_CONFIG}\n{section}"));
     let audit = load_with("[audit]\nfile = \"/var/log/audit.jsonl\"").unwrap();
     let audit = audit.audit;
     assert_eq!((audit.max_bytes(), audit.keep()), (10_000_000, 5));
@@ -226,8 +226,8 @@ fn audit_and_issuer_defaults_and_bounds() {
     let custom = load_with(issuer).unwrap();
     assert_eq!(custom.issuer_address(), "192.0.2.1:7441".parse().unwrap());
     assert_eq!(custom.issuer.valid_for().as_secs(), 30 * 86_400);
-    let default = load(WHOLE).unwrap();
-    assert_eq!(default.issuer.own(), None);
+    let default = load(VALID_CONFIG).unwrap();
+    assert_eq!(default.issuer.local_ca_files(), None);
     assert_eq!(default.issuer_address(), custom.issuer_address());
     for (section, expected) in [
         ("[audit]\nkeep = 3", "audit.file: required"),
@@ -251,34 +251,34 @@ fn audit_and_issuer_defaults_and_bounds() {
 
 #[test]
 fn lb_agent_callers_must_be_authenticated_or_local() {
-    use hafleet_gateways::lb_agent::Local;
+    use hafleet_gateways::lb_agent::LoopbackIdentity;
     use hafleet_gateways::lb_agent::Scope;
     let load_with = |section: &str| {
         let section = format!("[lb_agent]\ndefault_backend = \"app\"\n{section}");
-        load(&format!("{WHOLE}\n{section}")).map(|config| config.lb_agent.unwrap())
+        load(&format!("{VALID_CONFIG}\n{section}")).map(|config| config.lb_agent.unwrap())
     };
-    assert!(load(WHOLE).unwrap().lb_agent.is_none());
+    assert!(load(VALID_CONFIG).unwrap().lb_agent.is_none());
     let node_scope = load_with("scope = \"node\"").unwrap();
     assert_eq!(node_scope.listen, "127.0.0.1:6666".parse().unwrap());
     assert_eq!(
-        (node_scope.scope, node_scope.keys().local),
-        (Scope::ThisNode, Local::Node)
+        (node_scope.scope, node_scope.auth_config().local),
+        (Scope::ThisNode, LoopbackIdentity::Node)
     );
     let fleet = load_with("certificate = \"/ada.pem\"").unwrap();
-    assert_eq!(fleet.keys().local, Local::Person("/ada.pem".into()));
+    assert_eq!(fleet.auth_config().local, LoopbackIdentity::User("/ada.pem".into()));
     let with_users = load_with("scope = \"node\"\nusers = [\"1001\", \"no-such-user\"]").unwrap();
     let (users, unknown) = with_users.local_users();
-    assert!(users.has(0) && users.has(1001));
+    assert!(users.contains(0) && users.contains(1001));
     assert_eq!(unknown, ["no-such-user"]);
     let token = "tokens = [{ file = \"/t\", certificate = \"/ada.pem\" }]\n";
     let with_token = load_with(token).unwrap();
     assert_eq!(
-        (with_token.keys().local, with_token.tokens.len()),
-        (Local::Refused, 1)
+        (with_token.auth_config().local, with_token.tokens.len()),
+        (LoopbackIdentity::Rejected, 1)
     );
     let public = "listen = \"0.0.0.0:6666\"\n";
     let public_tls = load_with(&format!("{public}tls = true")).unwrap();
-    assert_eq!(public_tls.keys().local, Local::Refused);
+    assert_eq!(public_tls.auth_config().local, LoopbackIdentity::Rejected);
     for (section, expected) in [
         (public, "0.0.0.0:6666 is not loopback"),
         (&format!("{public}{token}"), "set lb_agent.tls = true"),
@@ -299,7 +299,7 @@ fn lb_agent_callers_must_be_authenticated_or_local() {
         assert!(error.contains(expected), "{section}: {error}");
     }
     let witness = "witness = true\nnode_id";
-    let text = WHOLE.replacen("node_id", witness, 1);
+    let text = VALID_CONFIG.replacen("node_id", witness, 1);
     let error = load(&format!(
         "{text}\n[lb_agent]\ndefault_backend = \"a\"\nscope = \"node\""
     ))
@@ -317,8 +317,8 @@ fn detects_plaintext_elb_listener_outside_loopback() {
         ("listen = \"192.0.2.1:7442\"", None),
         ("tls = false", None),
     ] {
-        let config = load(&format!("{WHOLE}\n[elb]\n{section}\n")).unwrap();
-        let plaintext = config.elb.as_ref().and_then(elb::Settings::clear);
+        let config = load(&format!("{VALID_CONFIG}\n[elb]\n{section}\n")).unwrap();
+        let plaintext = config.elb.as_ref().and_then(elb::Settings::plaintext_address);
         assert_eq!(plaintext, expected.map(|expected| expected.parse().unwrap()), "{section}");
     }
 }
@@ -326,6 +326,6 @@ fn detects_plaintext_elb_listener_outside_loopback() {
 #[test]
 fn ports_includes_every_listener() {
     let sections = "[lb_agent]\nscope = \"node\"\ndefault_backend = \"app\"\n[elb]\n[http]\nlisten = \"127.0.0.1:9100\"\n";
-    let config = load(&format!("{WHOLE}\n{sections}")).unwrap();
+    let config = load(&format!("{VALID_CONFIG}\n{sections}")).unwrap();
     assert_eq!(config.ports(), [6666, 7440, 7441, 7442, 9100].into());
 }

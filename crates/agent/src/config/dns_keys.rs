@@ -20,7 +20,7 @@ fn default_algorithm() -> String {
 
 /// Loads the keys by name, which must match the key name on the DNS server. Adds an error for each unreadable or
 /// invalid key.
-pub(super) fn read(
+pub(super) fn load(
     sections: &BTreeMap<String, DnsKeySection>,
     errors: &mut Vec<String>,
 ) -> BTreeMap<String, UpdateKey> {

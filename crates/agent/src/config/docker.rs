@@ -59,7 +59,7 @@ impl DockerConfig {
                 };
                 return Ok(Some(DockerEngine::Tls {
                     address: address.to_owned(),
-                    authority: authority.clone(),
+                    ca: authority.clone(),
                     certificate: certificate.clone(),
                     key: key.clone(),
                 }));

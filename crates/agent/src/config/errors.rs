@@ -10,7 +10,7 @@ use figment::value::Value;
 use super::Config;
 
 /// Formats one deserialization error. `figment` holds the merged file and environment.
-pub(super) fn fault(path: &Path, figment: &Figment, error: &figment::Error) -> String {
+pub(super) fn format_error(path: &Path, figment: &Figment, error: &figment::Error) -> String {
     let source = error.metadata.as_ref().map_or_else(
         || path.display().to_string(),
         |metadata| match &metadata.source {
@@ -26,7 +26,7 @@ pub(super) fn fault(path: &Path, figment: &Figment, error: &figment::Error) -> S
             let nearest = known.iter().max_by(|a, b| {
                 strsim::jaro_winkler(unknown, a).total_cmp(&strsim::jaro_winkler(unknown, b))
             });
-            let hint = match section_of(unknown) {
+            let hint = match find_section(unknown) {
                 Some(section) => format!("move it to {section}; "),
                 None => nearest
                     .map(|nearest| format!("did you mean `{nearest}`? "))
@@ -48,7 +48,7 @@ pub(super) fn fault(path: &Path, figment: &Figment, error: &figment::Error) -> S
         // A message from a `Deserialize` implementation does not always include the rejected value.
         Kind::Message(message) => {
             let value = figment.find_value(&key).ok();
-            match value.and_then(|value| written(&value)) {
+            match value.and_then(|value| format_scalar(&value)) {
                 Some(value) if message.contains("IP address") => {
                     format!(
                         "`{value}` is not an IP address; use a value such as 192.0.2.1 or 2001:db8::1"
@@ -85,7 +85,7 @@ fn likely_cause(text: &str) -> Option<String> {
 }
 
 /// Finds the section that accepts the key `name`, by deserializing a probe for each section.
-fn section_of(name: &str) -> Option<String> {
+fn find_section(name: &str) -> Option<String> {
     let parse_error = |text: String| -> Option<figment::Error> {
         let result: Result<Config, _> = Figment::from(Toml::string(&text)).extract();
         result.err()
@@ -111,7 +111,7 @@ fn section_of(name: &str) -> Option<String> {
 }
 
 /// Formats a string or number for an error message.
-fn written(value: &Value) -> Option<String> {
+fn format_scalar(value: &Value) -> Option<String> {
     match value {
         Value::String(_, text) => Some(text.clone()),
         Value::Num(_, number) => number

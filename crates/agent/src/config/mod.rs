@@ -36,7 +36,7 @@ pub use haproxy::HaproxyConfig;
 pub use http::HttpConfig;
 pub use issuer::IssuerConfig;
 pub use limits::{LimitsConfig, RequestLimits};
-pub use node::Fact;
+pub use node::ValueSource;
 pub use telemetry::{AuditConfig, LogConfig, LogFormat, StatsdConfig, StatsdFormat, TracesConfig};
 
 use dns_keys::DnsKeySection;
@@ -73,7 +73,7 @@ pub struct Config {
     pub witness: bool,
     member_retention: Option<TimeSpan>,
     /// The node's EC2 instance.
-    pub instance: Option<Fact<InstanceName>>,
+    pub instance: Option<ValueSource<InstanceName>>,
     /// The node's availability zone.
     pub zone: Option<String>,
     #[serde(default)]
@@ -174,7 +174,7 @@ impl Config {
             let errors = errors.into_iter();
             ConfigError(
                 errors
-                    .map(|error| errors::fault(path, &figment, &error))
+                    .map(|error| errors::format_error(path, &figment, &error))
                     .collect(),
             )
         })?;
@@ -221,7 +221,7 @@ impl Config {
 
     /// Returns the addresses to publish in DNS, or none for a witness. HAProxy's address is the default for `ipv6` if
     /// it is an IPv6 address, and for `public` and `private` otherwise.
-    pub fn addresses(&self) -> BTreeMap<NodeAddress, Fact<IpAddr>> {
+    pub fn addresses(&self) -> BTreeMap<NodeAddress, ValueSource<IpAddr>> {
         let haproxy_address = self.haproxy.address;
         let configured = [
             (NodeAddress::Public, self.addresses.public),
@@ -230,7 +230,7 @@ impl Config {
         ];
         let addresses = configured.into_iter().filter_map(|(kind, configured)| {
             let is_same_family = haproxy_address.is_ipv6() == (kind == NodeAddress::Ipv6);
-            let default = is_same_family.then_some(Fact::Given(haproxy_address));
+            let default = is_same_family.then_some(ValueSource::Given(haproxy_address));
             Some((kind, configured.or(default)?))
         });
         addresses.filter(|_| !self.witness).collect()
@@ -305,7 +305,7 @@ impl Config {
             .for_each(|traces| traces.check(&mut errors));
         self.audit.check(&mut errors);
         self.limits.check(&mut errors);
-        self.dns_keys = dns_keys::read(&self.dns_keys_section, &mut errors);
+        self.dns_keys = dns_keys::load(&self.dns_keys_section, &mut errors);
         errors
     }
 }

@@ -12,15 +12,15 @@ use serde::Deserialize;
     try_from = "String",
     bound = "Self: TryFrom<String, Error: std::fmt::Display>"
 )]
-pub enum Fact<T> {
+pub enum ValueSource<T> {
     /// A literal value from the configuration.
     Given(T),
     /// The EC2 instance metadata service, written as `imds`.
     Metadata,
 }
 
-impl<T: FromStr> Fact<T> {
-    fn read(text: &str, format_error: impl FnOnce(T::Err) -> String) -> Result<Self, String> {
+impl<T: FromStr> ValueSource<T> {
+    fn parse(text: &str, format_error: impl FnOnce(T::Err) -> String) -> Result<Self, String> {
         match text {
             "imds" => Ok(Self::Metadata),
             literal => literal.parse().map(Self::Given).map_err(format_error),
@@ -28,21 +28,21 @@ impl<T: FromStr> Fact<T> {
     }
 }
 
-impl TryFrom<String> for Fact<IpAddr> {
+impl TryFrom<String> for ValueSource<IpAddr> {
     type Error = String;
 
     fn try_from(text: String) -> Result<Self, String> {
-        Self::read(&text, |_| {
+        Self::parse(&text, |_| {
             format!("{text:?} is neither an address nor \"imds\"")
         })
     }
 }
 
-impl TryFrom<String> for Fact<InstanceName> {
+impl TryFrom<String> for ValueSource<InstanceName> {
     type Error = String;
 
     fn try_from(text: String) -> Result<Self, String> {
-        Self::read(&text, |error| format!("{error}, or \"imds\""))
+        Self::parse(&text, |error| format!("{error}, or \"imds\""))
     }
 }
 
@@ -50,9 +50,9 @@ impl TryFrom<String> for Fact<InstanceName> {
 #[derive(Debug, Clone, Default, PartialEq, Eq, Deserialize)]
 #[serde(deny_unknown_fields, default)]
 pub(super) struct AddressesConfig {
-    pub(super) public: Option<Fact<IpAddr>>,
-    pub(super) private: Option<Fact<IpAddr>>,
-    pub(super) ipv6: Option<Fact<IpAddr>>,
+    pub(super) public: Option<ValueSource<IpAddr>>,
+    pub(super) private: Option<ValueSource<IpAddr>>,
+    pub(super) ipv6: Option<ValueSource<IpAddr>>,
 }
 
 impl AddressesConfig {
@@ -63,7 +63,7 @@ impl AddressesConfig {
             ("ipv6", self.ipv6),
         ];
         for (key, source) in keys {
-            let Some(Fact::Given(address)) = source else {
+            let Some(ValueSource::Given(address)) = source else {
                 continue;
             };
             if address.is_unspecified() {

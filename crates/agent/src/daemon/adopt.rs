@@ -8,19 +8,19 @@ use std::io;
 
 use hafleet_dataplane::LocalConfig;
 use hafleet_haproxy::runtime::AdminState;
-use hafleet_haproxy::{ApplyError, CheckError, Inspector, OpenError, Proxy, RenderError, Rendered};
+use hafleet_haproxy::{ApplyError, CheckError, Inspector, OpenError, Proxy, RenderError, RenderedConfig};
 use hafleet_kit::file;
-use hafleet_model::spec::{self, Findings};
+use hafleet_model::spec::{self, Diagnostics};
 use hafleet_model::{Revision, Spec, with_causes};
 
 use super::error::AgentError;
-use super::resources::own_configuration;
-use super::settings::{directories, settings};
+use super::resources::open_local_config;
+use super::settings::{create_directories, haproxy_settings};
 use crate::config::Config;
 
 /// The result of a successful adoption.
 #[derive(Debug, Clone)]
-pub struct TakenOver {
+pub struct AdoptedHaproxy {
     /// The ID of the HAProxy process that now serves traffic.
     pub pid: u32,
     /// The manually disabled or drained servers, keyed by `BACKEND/SERVER`. They keep their state.
@@ -29,34 +29,34 @@ pub struct TakenOver {
 
 /// An error during adoption. HAProxy keeps serving traffic.
 #[derive(Debug, thiserror::Error)]
-pub enum TakeOverError {
+pub enum AdoptError {
     /// The machine is not ready for an agent.
     #[error(transparent)]
     Agent(#[from] AgentError),
     /// The configuration is invalid or unsupported.
     #[error("{0}")]
-    Invalid(Findings),
+    Invalid(Diagnostics),
     /// The configuration could not be applied to HAProxy.
     #[error("{}", with_causes(.0))]
     Apply(#[from] ApplyError),
     /// HAProxy runs the configuration, but it could not be saved as the node's local configuration.
     #[error("failed to save the node's local configuration: {0}")]
-    Keep(String),
+    Save(String),
 }
 
-impl From<OpenError> for TakeOverError {
+impl From<OpenError> for AdoptError {
     fn from(error: OpenError) -> Self {
         Self::Agent(error.into())
     }
 }
 
-impl From<RenderError> for TakeOverError {
+impl From<RenderError> for AdoptError {
     fn from(error: RenderError) -> Self {
         Self::Invalid(error.0)
     }
 }
 
-impl From<CheckError> for TakeOverError {
+impl From<CheckError> for AdoptError {
     fn from(error: CheckError) -> Self {
         match error {
             CheckError::Invalid(diagnostics) => Self::Invalid(diagnostics),
@@ -70,15 +70,15 @@ impl From<CheckError> for TakeOverError {
 ///
 /// # Errors
 /// Returns HAProxy's diagnostics with their line numbers, or the reason why HAProxy could not be run.
-pub async fn check_taking_over(config: &Config, text: &str) -> Result<String, TakeOverError> {
+pub async fn check_adoption(config: &Config, text: &str) -> Result<String, AdoptError> {
     // The agent's directory may be locked by a running agent, or may not exist yet.
     let temp_dir = tempfile::tempdir().map_err(AgentError::System)?;
-    let configured = settings(config);
+    let configured = haproxy_settings(config);
     let mut settings = configured.clone();
     settings.config_dir = temp_dir.path().join("haproxy");
     settings.runtime_dir = temp_dir.path().join("run");
     let proxy = Proxy::open(settings.clone()).await?;
-    let (_, rendered) = rendered(&proxy.inspector(), text)?;
+    let (_, rendered) = render_haproxy_cfg(&proxy.inspector(), text)?;
     proxy.check(&rendered).await?;
     let display = |path: &std::path::Path| path.display().to_string();
     let preview = proxy.inspector().preview(&rendered);
@@ -92,32 +92,32 @@ pub async fn check_taking_over(config: &Config, text: &str) -> Result<String, Ta
 ///
 /// # Errors
 /// If the configuration cannot be applied, HAProxy keeps serving with its previous file.
-pub async fn take_over(
+pub async fn adopt_haproxy(
     config: &Config,
     text: &str,
     author: String,
     out_of_service: BTreeMap<String, AdminState>,
-) -> Result<TakenOver, TakeOverError> {
-    directories(config)?;
-    let mut proxy = Proxy::open(settings(config)).await?;
-    let store = own_configuration(config)?;
-    proxy.look_at_servers().await;
-    proxy.inspector().by_hand().add(out_of_service);
-    let (spec, rendered) = rendered(&proxy.inspector(), text)?;
-    let applied = proxy.apply(&rendered, Revision::OWN).await?;
+) -> Result<AdoptedHaproxy, AdoptError> {
+    create_directories(config)?;
+    let mut proxy = Proxy::open(haproxy_settings(config)).await?;
+    let store = open_local_config(config)?;
+    proxy.sync_manual_states().await;
+    proxy.inspector().manual_states().add(out_of_service);
+    let (spec, rendered) = render_haproxy_cfg(&proxy.inspector(), text)?;
+    let applied = proxy.apply(&rendered, Revision::LOCAL).await?;
     let local_config = LocalConfig::new(spec, author, "as it was before hafleet".to_owned());
-    let saved = store.note(local_config).await;
-    saved.map_err(|error| TakeOverError::Keep(error.to_string()))?;
-    Ok(TakenOver {
+    let saved = store.adopt(local_config).await;
+    saved.map_err(|error| AdoptError::Save(error.to_string()))?;
+    Ok(AdoptedHaproxy {
         pid: applied.pid,
-        out_of_service: proxy.inspector().by_hand().servers(),
+        out_of_service: proxy.inspector().manual_states().servers(),
     })
 }
 
 /// Converts a haproxy.cfg to a spec, and renders that spec for this node.
-fn rendered(inspector: &Inspector, text: &str) -> Result<(String, Rendered), TakeOverError> {
-    let spec = spec::of_haproxy_cfg(text, &Spec::default());
-    let loaded = spec::load(&spec).map_err(TakeOverError::Invalid)?;
+fn render_haproxy_cfg(inspector: &Inspector, text: &str) -> Result<(String, RenderedConfig), AdoptError> {
+    let spec = spec::wrap_haproxy_cfg(text, &Spec::default());
+    let loaded = spec::load(&spec).map_err(AdoptError::Invalid)?;
     let rendered = inspector.render(loaded.spec)?;
     Ok((spec, rendered))
 }
@@ -127,9 +127,9 @@ fn rendered(inspector: &Inspector, text: &str) -> Result<(String, Rendered), Tak
 ///
 /// # Errors
 /// Fails if a file cannot be removed.
-pub async fn forget_taking_over(config: &Config) -> io::Result<()> {
-    let store = own_configuration(config).map_err(io::Error::other)?;
-    store.give_up().await.map_err(io::Error::other)?;
+pub async fn clear_adoption(config: &Config) -> io::Result<()> {
+    let store = open_local_config(config).map_err(io::Error::other)?;
+    store.remove().await.map_err(io::Error::other)?;
     // The runtime sockets of draining processes are no longer needed.
     let sockets = std::fs::read_dir(&config.haproxy.runtime_dir)?.flatten();
     for socket in sockets {

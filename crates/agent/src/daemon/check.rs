@@ -9,7 +9,7 @@ use hafleet_model::with_causes;
 
 use super::error::AgentError;
 use super::log;
-use super::settings::{directories, listen, settings};
+use super::settings::{create_directories, listen, haproxy_settings};
 use crate::config::Config;
 use crate::trust::{joins, node_certificate};
 
@@ -19,11 +19,11 @@ pub async fn check(config: &Config) -> Vec<String> {
     let mut report = |problem: Option<String>| problems.extend(problem);
     report(log::filter(&config.log).err());
     let credentials = node_certificate::load(config);
-    if let (Ok(credentials), Some(issuer)) = (&credentials, config.issuer.own()) {
-        report(joins::issuer(&config.fleet, issuer, credentials).err());
+    if let (Ok(credentials), Some(issuer)) = (&credentials, config.issuer.local_ca_files()) {
+        report(joins::load_node_ca(&config.fleet, issuer, credentials).err());
     }
     if let (Ok(credentials), Some(lb_agent)) = (&credentials, &config.lb_agent) {
-        let (unreadable, invalid) = lb_agent.problems(credentials);
+        let (unreadable, invalid) = lb_agent.check_files(credentials);
         let all = unreadable.into_iter().chain(invalid);
         all.for_each(|problem| report(Some(format!("lb_agent: {problem}"))));
         for name in lb_agent.local_users().1 {
@@ -31,15 +31,15 @@ pub async fn check(config: &Config) -> Vec<String> {
                 format!("lb_agent.users: user {name} does not exist on this machine, or can be impersonated by any user");
             report(Some(message));
         }
-        report(untakeable(config, lb_agent.listen));
+        report(bind_error(config, lb_agent.listen));
     }
     if let Some(elb) = &config.elb {
-        report(untakeable(config, elb.listen));
+        report(bind_error(config, elb.listen));
     }
     if let Some(http) = &config.http {
         let unreadable = http.tokens.iter().filter_map(|file| read_token(file).err());
         unreadable.for_each(|problem| report(Some(format!("http: {problem}"))));
-        report(untakeable(config, http.listen));
+        report(bind_error(config, http.listen));
     }
     report(credentials.err().map(|error| error.to_string()));
     report(config.etcd.check().err().map(|error| error.to_string()));
@@ -51,14 +51,14 @@ pub async fn check(config: &Config) -> Vec<String> {
         let read_error = std::fs::read(file).err();
         report(read_error.map(|error| format!("docker: {}: {error}", file.display())));
     }
-    report(directories(config).err().map(|error| error.to_string()));
+    report(create_directories(config).err().map(|error| error.to_string()));
     if !config.witness {
-        let settings = settings(config).validate();
+        let settings = haproxy_settings(config).validate();
         report(settings.err().map(|error| with_causes(&error)));
         let haproxy = Binary::find(config.haproxy.binary.as_deref()).await;
         report(haproxy.err().map(|error| with_causes(&error)));
     }
-    report(untakeable(config, config.listen()));
+    report(bind_error(config, config.listen()));
     for seed in &config.seeds {
         let unresolved = tokio::net::lookup_host(seed).await.err();
         report(unresolved.map(|error| format!("seeds: {seed} cannot be resolved: {error}")));
@@ -68,7 +68,7 @@ pub async fn check(config: &Config) -> Vec<String> {
 
 /// Returns the error from binding `address`, if any. A port that is in use is accepted while this data directory's
 /// agent is running, because a restart frees it.
-fn untakeable(config: &Config, address: SocketAddr) -> Option<String> {
+fn bind_error(config: &Config, address: SocketAddr) -> Option<String> {
     let error = listen(address).err()?;
     let is_port_in_use = matches!(&error, AgentError::Listen { source, .. } if source.kind() == io::ErrorKind::AddrInUse);
     let is_agent_running = || is_in_use(&config.haproxy.files_in(&config.data_dir));

@@ -8,8 +8,8 @@ use hafleet_haproxy::OpenError;
 use hafleet_identity::sealing::SealingError;
 use hafleet_model::NodeId;
 
-use super::tasks::Fall;
-use crate::trust::node_certificate::OwnCertificateError;
+use super::tasks::TaskFailure;
+use crate::trust::node_certificate::NodeCertificateError;
 
 /// An error that prevents the agent from starting or makes it exit.
 #[derive(Debug, thiserror::Error)]
@@ -18,7 +18,7 @@ pub enum AgentError {
     #[error("{0}")]
     Log(String),
     #[error(transparent)]
-    Certificate(#[from] OwnCertificateError),
+    Certificate(#[from] NodeCertificateError),
     /// The node's or the fleet's encryption key is unusable.
     #[error(transparent)]
     Sealing(#[from] SealingError),
@@ -33,7 +33,7 @@ pub enum AgentError {
          clone; give this machine its own node_id and certificate (`hafleet pki issue --node NAME \
          --out NAME`) and an empty data_dir, or stop the other agent"
     )]
-    Twin {
+    DuplicateNode {
         node: NodeId,
         address: SocketAddr,
         own: SocketAddr,
@@ -48,7 +48,7 @@ pub enum AgentError {
         "{path}: {source}; this file holds the local configuration that replaces the fleet's spec \
          on this node: restore it, or remove it to use the fleet's spec"
     )]
-    OwnConfiguration {
+    LocalConfig {
         path: String,
         source: std::io::Error,
     },
@@ -71,10 +71,10 @@ pub enum AgentError {
     Cluster(#[from] ClusterError),
     /// An essential task of the cluster layer failed after startup.
     #[error("{0}")]
-    Died(Arc<ClusterError>),
+    ClusterFailed(Arc<ClusterError>),
     /// A task exited unexpectedly or panicked.
     #[error("{0}")]
-    Fell(Fall),
+    TaskFailed(TaskFailure),
     #[error("failed to start the gRPC server: {0}")]
     Server(String),
     /// An essential system call failed.
@@ -85,19 +85,19 @@ pub enum AgentError {
 impl AgentError {
     /// Returns whether the cause may be fixed while the agent waits in standalone mode. Errors in `agent.toml`, and
     /// errors that leave no HAProxy to manage, make the agent exit immediately.
-    pub(crate) fn may_pass(&self) -> bool {
+    pub(crate) fn is_retryable(&self) -> bool {
         match self {
             Self::Certificate(error) => matches!(
                 error,
-                OwnCertificateError::Credentials(_) | OwnCertificateError::NotRenewed { .. }
+                NodeCertificateError::Credentials(_) | NodeCertificateError::NotRenewed { .. }
             ),
             Self::Sealing(_)
             | Self::Issuer(_)
             | Self::LbAgent(_)
-            | Self::OwnConfiguration { .. }
+            | Self::LocalConfig { .. }
             | Self::Audit { .. }
             | Self::Directory { .. }
-            | Self::Twin { .. }
+            | Self::DuplicateNode { .. }
             | Self::Listen { .. } => true,
             Self::Store(error) | Self::Cluster(ClusterError::Store(error)) => {
                 !matches!(error, StoreError::OtherNode { .. })
@@ -105,8 +105,8 @@ impl AgentError {
             Self::Log(_)
             | Self::Haproxy(_)
             | Self::Cluster(_)
-            | Self::Died(_)
-            | Self::Fell(_)
+            | Self::ClusterFailed(_)
+            | Self::TaskFailed(_)
             | Self::Server(_)
             | Self::System(_) => false,
         }

@@ -1,12 +1,12 @@
 //! Logging to stderr, as text or JSON.
 
-mod lines;
+mod writer;
 
 use tracing_subscriber::EnvFilter;
 
 use crate::config::{LogConfig, LogFormat};
 
-pub(crate) use lines::Flush;
+pub(crate) use writer::FlushGuard;
 
 /// Builds the log filter from `config`.
 ///
@@ -25,9 +25,9 @@ pub(crate) fn filter(config: &LogConfig) -> Result<EnvFilter, String> {
 ///
 /// # Errors
 /// See [`filter`].
-pub(crate) fn begin(config: &LogConfig) -> Result<Flush, String> {
+pub(crate) fn init(config: &LogConfig) -> Result<FlushGuard, String> {
     let filter = filter(config)?;
-    let (writer, flush) = lines::to(std::io::stderr());
+    let (writer, flush) = writer::spawn(std::io::stderr());
     let builder = tracing_subscriber::fmt()
         .with_env_filter(filter)
         .with_writer(writer)

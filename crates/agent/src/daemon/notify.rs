@@ -8,16 +8,16 @@ use sd_notify::NotifyState;
 use tokio::sync::watch;
 
 /// The startup timeout in microseconds. Large configurations and unresolvable host names make HAProxy slow to start.
-const START: u32 = 600_000_000;
+const START_TIMEOUT_MICROS: u32 = 600_000_000;
 
 /// Extends the startup timeout before HAProxy is started.
 pub(crate) fn starting() {
-    tell(&[NotifyState::ExtendTimeoutUsec(START)]);
+    send(&[NotifyState::ExtendTimeoutUsec(START_TIMEOUT_MICROS)]);
 }
 
 /// Reports readiness, so that units ordered after the agent can start.
 pub(crate) fn ready() {
-    tell(&[NotifyState::Ready]);
+    send(&[NotifyState::Ready]);
 }
 
 /// Reports readiness after `delay`. The service manager ignores repeated notifications.
@@ -29,13 +29,13 @@ pub(crate) fn ready_within(delay: Duration) {
 }
 
 /// Spawns a task that pings the watchdog, if the unit sets `WatchdogSec=`.
-pub(crate) fn keep_alive() {
+pub(crate) fn spawn_watchdog() {
     let Some(timeout) = sd_notify::watchdog_enabled() else {
         return;
     };
     tokio::spawn(async move {
         loop {
-            tell(&[NotifyState::Watchdog]);
+            send(&[NotifyState::Watchdog]);
             tokio::time::sleep(timeout / 3).await;
         }
     });
@@ -45,14 +45,14 @@ pub(crate) fn keep_alive() {
 pub(crate) fn status(text: &str) {
     // The status must be a single line.
     let line = text.lines().collect::<Vec<_>>().join("; ");
-    tell(&[NotifyState::Status(&line)]);
+    send(&[NotifyState::Status(&line)]);
 }
 
 /// Keeps the status text up to date with the current leader and the running spec revision.
-pub(crate) async fn follow(mut view: watch::Receiver<Arc<View>>, fleet: String) {
+pub(crate) async fn publish_status(mut view: watch::Receiver<Arc<View>>, fleet: String) {
     let mut last = String::new();
     loop {
-        let current = standing(&view.borrow_and_update(), &fleet);
+        let current = status_text(&view.borrow_and_update(), &fleet);
         if current != last {
             status(&current);
             last = current;
@@ -64,8 +64,8 @@ pub(crate) async fn follow(mut view: watch::Receiver<Arc<View>>, fleet: String) 
 }
 
 /// Formats the status text. The CLI's `systemd` module matches "in fleet" and "no leader".
-fn standing(view: &View, fleet: &str) -> String {
-    let Some(own) = view.own() else {
+fn status_text(view: &View, fleet: &str) -> String {
+    let Some(own) = view.local_member() else {
         return format!("in fleet {fleet}");
     };
     let leader = match &view.leadership.leader {
@@ -82,10 +82,10 @@ fn standing(view: &View, fleet: &str) -> String {
 
 /// Reports that the agent is shutting down.
 pub(crate) fn stopping() {
-    tell(&[NotifyState::Stopping]);
+    send(&[NotifyState::Stopping]);
 }
 
-fn tell(state: &[NotifyState<'_>]) {
+fn send(state: &[NotifyState<'_>]) {
     if let Err(error) = sd_notify::notify(state) {
         tracing::debug!(%error, "failed to notify the service manager");
     }

@@ -3,7 +3,7 @@
 
 use std::sync::Arc;
 
-use hafleet_cluster::{Cluster, ClusterConfig, PeerServer, Store, find_twin};
+use hafleet_cluster::{Cluster, ClusterConfig, PeerServer, Store, find_duplicate_node};
 use hafleet_dataplane::LocalConfigStore;
 use hafleet_gateways::{elb, lb_agent};
 use hafleet_identity::{Credentials, Identity, certificate};
@@ -17,24 +17,24 @@ use crate::audit::AuditLog;
 use crate::config::{Config, HttpConfig};
 use crate::host::metadata::{self, AddressesLoop, InstanceLoop};
 use crate::ports::{Port, Ports};
-use crate::trust::issuer;
-use crate::trust::joins::{self, Issuing};
-use crate::trust::node_certificate::{self, OwnCertificateError};
+use crate::trust::intermediate_ca;
+use crate::trust::joins::{self, Enrollment};
+use crate::trust::node_certificate::{self, NodeCertificateError};
 use crate::trust::revocations::RevocationStore;
-use crate::trust::tokens::Tokens;
+use crate::trust::tokens::TokenStore;
 
 /// The open resources of an agent that is ready to start its components.
-pub(crate) struct Parts {
+pub(crate) struct AgentResources {
     pub(crate) credentials: Arc<Credentials>,
     pub(crate) revocations: RevocationStore,
     pub(crate) listener: TcpListener,
-    pub(crate) callers: Option<(lb_agent::Settings, Port)>,
+    pub(crate) lb_agent: Option<(lb_agent::Settings, Port)>,
     pub(crate) elb: Option<(elb::Settings, Port)>,
     pub(crate) http: Option<(HttpConfig, Port)>,
     /// The join tokens and the port of the join listener.
-    pub(crate) joins: (Tokens, Port),
+    pub(crate) joins: (TokenStore, Port),
     pub(crate) ports: Ports,
-    pub(crate) own: LocalConfigStore,
+    pub(crate) local_config: LocalConfigStore,
     pub(crate) audit: AuditLog,
     pub(crate) vault: Vault,
     pub(crate) cluster: Cluster,
@@ -43,18 +43,18 @@ pub(crate) struct Parts {
     pub(crate) instance: InstanceLoop,
 }
 
-impl Parts {
+impl AgentResources {
     /// Opens all resources and joins the cluster. The store is opened last, because that takes longest.
     ///
     /// # Errors
     /// Returns the first failure, and releases everything opened before it.
     pub(crate) async fn open(config: &Config) -> Result<Self, AgentError> {
-        let credentials = Arc::new(own_credentials(config)?);
+        let credentials = Arc::new(load_or_renew_credentials(config)?);
         let revocations = open_revocations(config, &credentials)?;
         let address_file = config.data_dir.join("address");
-        let duplicate = find_twin(&credentials, config.address(), &config.seeds, &address_file).await;
+        let duplicate = find_duplicate_node(&credentials, config.address(), &config.seeds, &address_file).await;
         if let Some(address) = duplicate {
-            return Err(AgentError::Twin {
+            return Err(AgentError::DuplicateNode {
                 node: config.node_id.clone(),
                 address,
                 own: config.address(),
@@ -62,13 +62,13 @@ impl Parts {
         }
         let listener = listen(config.listen())?;
         let ports = Ports::default();
-        let lb_agent = callers_of_lb_agent(config, &credentials, &ports)?;
+        let lb_agent = open_lb_agent(config, &credentials, &ports)?;
         let elb = config.elb.as_ref();
         let elb = elb.map(|elb| (elb.clone(), ports.port("elb.listen", elb.listen)));
         let http = config.http.as_ref();
         let http = http.map(|http| (http.clone(), ports.port("http.listen", http.listen)));
         let joins = open_joins(config, &credentials, &ports)?;
-        let local_config = own_configuration(config)?;
+        let local_config = open_local_config(config)?;
         let audit = AuditLog::open(config.node_id.clone(), &config.audit)
             .map_err(|source| AgentError::Audit { source })?;
         let vault = open_vault(config)?;
@@ -81,7 +81,7 @@ impl Parts {
             addresses: addresses.clone(),
             instance: instance.clone(),
             sealing_key: Some(vault.recipient().to_string()),
-            key_shares: Some(Arc::new(vault.clone())),
+            key_provider: Some(Arc::new(vault.clone())),
             ..cluster_config(config)
         };
         let joined = Cluster::start(cluster_config, store, Arc::clone(&credentials));
@@ -90,12 +90,12 @@ impl Parts {
             credentials,
             revocations,
             listener,
-            callers: lb_agent,
+            lb_agent,
             elb,
             http,
             joins,
             ports,
-            own: local_config,
+            local_config,
             audit,
             vault,
             peers,
@@ -116,22 +116,22 @@ impl Parts {
 
 /// Loads the node certificate. If it expired while the agent was down, renews it with the intermediate CA from the
 /// locally stored secrets.
-fn own_credentials(config: &Config) -> Result<Credentials, AgentError> {
+fn load_or_renew_credentials(config: &Config) -> Result<Credentials, AgentError> {
     let error = match node_certificate::load(config) {
-        Err(error) if error.has_ended() => error,
+        Err(error) if error.is_fixed_by_renewal() => error,
         loaded => return Ok(loaded?),
     };
     let renew = || -> Result<Credentials, String> {
-        let certificate = node_certificate::files(config).certificate;
+        let certificate = node_certificate::current_files(config).certificate;
         let expired = std::fs::read_to_string(certificate).map_err(|error| error.to_string())?;
-        let expired = certificate::describe(&expired).map_err(|error| error.to_string())?;
+        let expired = certificate::parse_pem(&expired).map_err(|error| error.to_string())?;
         let identity = Identity::node(config.fleet.clone(), config.node_id.clone());
         if expired.identity.as_ref() != Some(&identity) {
             return Err("the certificate belongs to another node".to_owned());
         }
         let mut reason = "the fleet had no intermediate CA when this node was last connected".to_owned();
-        for issuer in issuer::all(config, &stored_secrets(config)?) {
-            issuer::certify_own(config, &issuer, &expired)?;
+        for issuer in intermediate_ca::candidates(config, &stored_secrets(config)?) {
+            intermediate_ca::renew_node_certificate(config, &issuer, &expired)?;
             match node_certificate::load(config) {
                 Ok(credentials) => return Ok(credentials),
                 Err(error) => reason = with_causes(&error),
@@ -141,13 +141,13 @@ fn own_credentials(config: &Config) -> Result<Credentials, AgentError> {
     };
     match renew() {
         Ok(credentials) => {
-            let until = credentials.facts().not_after;
+            let until = credentials.certificate_details().not_after;
             tracing::info!(%until, "renewed this node's expired certificate");
             Ok(credentials)
         }
-        Err(reason) => Err(OwnCertificateError::NotRenewed {
+        Err(reason) => Err(NodeCertificateError::NotRenewed {
             error: Box::new(error),
-            why: reason,
+            reason,
         })?,
     }
 }
@@ -174,7 +174,7 @@ pub(crate) fn open_vault(config: &Config) -> Result<Vault, AgentError> {
 }
 
 /// Checks the lb-agent settings and returns them with their port, if the listener is configured.
-fn callers_of_lb_agent(
+fn open_lb_agent(
     config: &Config,
     credentials: &Credentials,
     ports: &Ports,
@@ -182,7 +182,7 @@ fn callers_of_lb_agent(
     let Some(lb_agent) = &config.lb_agent else {
         return Ok(None);
     };
-    let (token_errors, certificate_errors) = lb_agent.problems(credentials);
+    let (token_errors, certificate_errors) = lb_agent.check_files(credentials);
     if !token_errors.is_empty() {
         return Err(AgentError::LbAgent(token_errors.join("; ")));
     }
@@ -194,9 +194,9 @@ fn callers_of_lb_agent(
 }
 
 /// Opens the store of the local configuration, which replaces the fleet's spec on this node.
-pub(super) fn own_configuration(config: &Config) -> Result<LocalConfigStore, AgentError> {
+pub(super) fn open_local_config(config: &Config) -> Result<LocalConfigStore, AgentError> {
     let path = config.data_dir.join("own-configuration.json");
-    LocalConfigStore::open(path.clone()).map_err(|source| AgentError::OwnConfiguration {
+    LocalConfigStore::open(path.clone()).map_err(|source| AgentError::LocalConfig {
         path: path.display().to_string(),
         source,
     })
@@ -221,12 +221,12 @@ fn open_joins(
     config: &Config,
     credentials: &Credentials,
     ports: &Ports,
-) -> Result<(Tokens, Port), AgentError> {
-    if let Some(ca_files) = config.issuer.own() {
-        joins::issuer(&config.fleet, ca_files, credentials).map_err(AgentError::Issuer)?;
+) -> Result<(TokenStore, Port), AgentError> {
+    if let Some(ca_files) = config.issuer.local_ca_files() {
+        joins::load_node_ca(&config.fleet, ca_files, credentials).map_err(AgentError::Issuer)?;
     }
-    let path = Issuing::tokens_in(&config.data_dir);
-    let tokens = Tokens::open(path.clone()).map_err(|error| {
+    let path = Enrollment::tokens_path(&config.data_dir);
+    let tokens = TokenStore::open(path.clone()).map_err(|error| {
         let file = path.display();
         AgentError::Issuer(format!(
             "{file}: {error}; remove the file, which invalidates its join tokens"

@@ -10,15 +10,15 @@ use tokio::signal::unix::{SignalKind, signal};
 use tokio_util::sync::CancellationToken;
 
 use super::error::AgentError;
-use super::settings::settings;
+use super::settings::haproxy_settings;
 use super::standalone::Standalone;
 use super::start::{DATA_PLANE, start};
-use super::tasks::Panics;
+use super::tasks::PanicWatcher;
 use super::{log, notify};
 use crate::config::Config;
 
 /// The time limit for a graceful shutdown, which is enough to finish a reload.
-const END: Duration = Duration::from_secs(90);
+const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(90);
 /// How long HAProxy may drain its connections when it is stopped together with its node.
 const HAPROXY_GRACE: Duration = Duration::from_secs(30);
 
@@ -30,26 +30,26 @@ const HAPROXY_GRACE: Duration = Duration::from_secs(30);
 /// # Errors
 /// Fails if the agent cannot start or one of its components fails.
 pub async fn run(config: Config, features: Features) -> Result<(), AgentError> {
-    let _log = log::begin(&config.log).map_err(AgentError::Log)?;
+    let _log = log::init(&config.log).map_err(AgentError::Log)?;
     keep_memory_private();
-    let mut panics = Panics::watch();
+    let mut panics = PanicWatcher::install();
     let mut terminate = signal(SignalKind::terminate())?;
     let mut interrupt = signal(SignalKind::interrupt())?;
     // From here on, SIGHUP no longer terminates the process.
     let hangups = signal(SignalKind::hangup())?;
     let stop = CancellationToken::new();
 
-    notify::keep_alive();
+    notify::spawn_watchdog();
     // Start HAProxy before contacting the fleet, so that serving traffic never depends on it.
-    let mut standalone = Standalone::begin(&config).await?;
+    let mut standalone = Standalone::start(&config).await?;
     let ready = {
-        let mut ready = std::pin::pin!(standalone.until_ready(&config, &stop));
+        let mut ready = std::pin::pin!(standalone.run_until_ready(&config, &stop));
         loop {
             tokio::select! {
                 ready = &mut ready => break ready?,
                 _ = terminate.recv() => stop.cancel(),
                 _ = interrupt.recv() => stop.cancel(),
-                failure = panics.first() => return Err(AgentError::Fell(failure)),
+                failure = panics.first() => return Err(AgentError::TaskFailed(failure)),
             }
         }
     };
@@ -59,17 +59,17 @@ pub async fn run(config: Config, features: Features) -> Result<(), AgentError> {
     };
     let (cluster, leaving, mut tasks) =
         start(&config, features, standalone, resources, hangups, &stop)?;
-    let status_updates = notify::follow(cluster.view(), config.fleet.to_string());
+    let status_updates = notify::publish_status(cluster.view(), config.fleet.to_string());
     tasks.spawn("service manager", status_updates);
 
     let result = tokio::select! {
         _ = terminate.recv() => Ok(None),
         _ = interrupt.recv() => Ok(None),
-        left = leaving.done() => Ok(Some(left)),
-        error = cluster.failed() => Err(AgentError::Died(error)),
+        left = leaving.wait() => Ok(Some(left)),
+        error = cluster.failed() => Err(AgentError::ClusterFailed(error)),
         // The panic hook reports more detail than the task's `JoinError`.
-        failure = panics.first() => Err(AgentError::Fell(failure)),
-        failure = tasks.fallen() => Err(AgentError::Fell(failure)),
+        failure = panics.first() => Err(AgentError::TaskFailed(failure)),
+        failure = tasks.next_failure() => Err(AgentError::TaskFailed(failure)),
     };
     match &result {
         Ok(None) => tracing::info!("agent stopping; HAProxy keeps running"),
@@ -83,9 +83,9 @@ pub async fn run(config: Config, features: Features) -> Result<(), AgentError> {
         cluster.shutdown().await;
         stop.cancel();
         // Let a reload in progress finish.
-        tasks.finish(DATA_PLANE).await;
+        tasks.wait_for(DATA_PLANE).await;
     };
-    if tokio::time::timeout(END, shutdown).await.is_err() {
+    if tokio::time::timeout(SHUTDOWN_TIMEOUT, shutdown).await.is_err() {
         tracing::error!("graceful shutdown timed out; aborting the remaining tasks");
     }
     drop(tasks);
@@ -100,7 +100,7 @@ pub async fn run(config: Config, features: Features) -> Result<(), AgentError> {
 /// # Errors
 /// Fails if HAProxy's directory is unusable.
 pub async fn stop_haproxy(config: &Config, grace: Duration) -> Result<(), AgentError> {
-    Proxy::open(settings(config)).await?.stop(grace).await;
+    Proxy::open(haproxy_settings(config)).await?.stop(grace).await;
     Ok(())
 }
 
@@ -125,7 +125,7 @@ fn keep_memory_private() {
 /// # Errors
 /// Fails if keepalived cannot be supervised.
 pub async fn run_vrrp(config: &Config) -> Result<(), VrrpError> {
-    let _log = log::begin(&config.log).map_err(VrrpError::Log)?;
+    let _log = log::init(&config.log).map_err(VrrpError::Log)?;
     let haproxy_dir = config.haproxy.files_in(&config.data_dir);
     supervise(&config.data_dir, &haproxy_dir).await
 }

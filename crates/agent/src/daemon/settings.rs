@@ -12,17 +12,17 @@ use tokio::net::TcpListener;
 use super::error::AgentError;
 use crate::config::Config;
 use crate::ports::bind;
-use crate::trust::joins::Issuing;
-use crate::trust::{issuer, node_certificate};
+use crate::trust::joins::Enrollment;
+use crate::trust::{intermediate_ca, node_certificate};
 
-pub(crate) fn directories(config: &Config) -> Result<(), AgentError> {
+pub(crate) fn create_directories(config: &Config) -> Result<(), AgentError> {
     for path in [
         &config.data_dir,
         &config.data_dir.join("haproxy"),
         &config.haproxy.files_in(&config.data_dir),
         &config.haproxy.runtime_dir,
     ] {
-        make(path).map_err(|source| AgentError::Directory {
+        create_writable_dir(path).map_err(|source| AgentError::Directory {
             path: path.display().to_string(),
             source,
         })?;
@@ -31,8 +31,8 @@ pub(crate) fn directories(config: &Config) -> Result<(), AgentError> {
 }
 
 /// Creates a directory with mode 0750 and checks that the agent can write to it.
-fn make(path: &Path) -> std::io::Result<()> {
-    file::make_directory_with(path, 0o750)?;
+fn create_writable_dir(path: &Path) -> std::io::Result<()> {
+    file::create_dir_all_with_mode(path, 0o750)?;
     rustix::fs::access(
         path,
         rustix::fs::Access::WRITE_OK | rustix::fs::Access::EXEC_OK,
@@ -45,7 +45,7 @@ pub(crate) fn listen(address: SocketAddr) -> Result<TcpListener, AgentError> {
     bind(address).map_err(|source| AgentError::Listen { address, source })
 }
 
-pub(crate) fn settings(config: &Config) -> Settings {
+pub(crate) fn haproxy_settings(config: &Config) -> Settings {
     let directory = config.haproxy.files_in(&config.data_dir);
     Settings {
         binary: config.haproxy.binary.clone(),
@@ -56,31 +56,31 @@ pub(crate) fn settings(config: &Config) -> Settings {
         firewall: config.haproxy.firewall,
         settle: config.haproxy.settle.duration(),
         secrets_dir: config.haproxy.secrets_dir.clone(),
-        hidden: own_files(config),
+        hidden: secret_files(config),
         ..Settings::new(
             config.node_context(),
             directory,
             &config.haproxy.runtime_dir,
-            Sandbox::of_this_program(),
+            Sandbox::current_exe(),
         )
     }
 }
 
 /// Lists the agent's key and secret files, which an HAProxy configuration must not read. Some of them may not exist.
-fn own_files(config: &Config) -> Vec<PathBuf> {
+fn secret_files(config: &Config) -> Vec<PathBuf> {
     let mut files = vec![
         config.tls.key.clone(),
         node_certificate::renewed_files(config).key,
         config.secrets.key_file.clone(),
         config.data_dir.join("state.redb"),
         config.data_dir.join("fleet-keys.json"),
-        Issuing::tokens_in(&config.data_dir),
+        Enrollment::tokens_path(&config.data_dir),
     ];
-    files.extend(issuer::files(config));
+    files.extend(intermediate_ca::pending_files(config));
     files.extend(
         config
             .issuer
-            .own()
+            .local_ca_files()
             .into_iter()
             .flatten()
             .map(Path::to_owned),
@@ -102,11 +102,11 @@ pub(crate) fn cluster_config(config: &Config) -> ClusterConfig {
         weight: config.weight,
         is_witness: config.witness,
         member_retention: config.member_retention(),
-        removed: removed_nodes,
+        parse_removed: removed_nodes,
         zone: config.zone.clone(),
         version: env!("CARGO_PKG_VERSION").to_owned(),
         seeds: config.seeds.clone(),
-        asks_first: true,
+        requires_revocation_check: true,
         timing: Timing::from_interval(config.gossip_interval.duration()),
         ..ClusterConfig::new(
             config.fleet.clone(),

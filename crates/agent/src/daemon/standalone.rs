@@ -5,26 +5,26 @@
 
 use std::time::{Duration, Instant};
 
-use hafleet_dataplane::{hold_certificates, log_restart};
+use hafleet_dataplane::{write_certificates, log_restart};
 use hafleet_haproxy::{Inspector, Proxy};
 use hafleet_model::{DocumentKind, with_causes};
 use tokio_util::sync::CancellationToken;
 
 use super::error::AgentError;
 use super::notify;
-use super::resources::{Parts, open_store, open_vault};
-use super::settings::{directories, settings};
-use super::standalone_marker::Apart;
+use super::resources::{AgentResources, open_store, open_vault};
+use super::settings::{create_directories, haproxy_settings};
+use super::standalone_marker::StandaloneMarker;
 use crate::config::Config;
 
 /// How long the readiness notification waits for the agent's port to open after HAProxy has started.
-const OPENING: Duration = Duration::from_secs(5);
+const READY_TIMEOUT: Duration = Duration::from_secs(5);
 /// The interval between checks of the HAProxy process.
-const LOOK: Duration = Duration::from_secs(1);
+const POLL_INTERVAL: Duration = Duration::from_secs(1);
 /// The minimum delay between attempts to join the fleet.
-const RETRY: Duration = Duration::from_secs(2);
+const MIN_RETRY_DELAY: Duration = Duration::from_secs(2);
 /// The delay is also at least this multiple of the last attempt's duration, because opening a large store is slow.
-const RETRY_SHARE: u32 = 10;
+const RETRY_DELAY_FACTOR: u32 = 10;
 
 /// The local HAProxy, before the agent has joined its fleet.
 pub(crate) struct Standalone {
@@ -32,7 +32,7 @@ pub(crate) struct Standalone {
     pub(crate) proxy: Option<Proxy>,
     pub(crate) inspector: Inspector,
     /// The last logged HAProxy error, kept to avoid logging it repeatedly.
-    complaint: Option<String>,
+    last_error: Option<String>,
 }
 
 impl Standalone {
@@ -40,26 +40,26 @@ impl Standalone {
     ///
     /// # Errors
     /// Fails if the HAProxy binary or its directories are unusable. A failure to start HAProxy is retried instead.
-    pub(crate) async fn begin(config: &Config) -> Result<Self, AgentError> {
+    pub(crate) async fn start(config: &Config) -> Result<Self, AgentError> {
         notify::starting();
-        directories(config)?;
+        create_directories(config)?;
         if config.witness {
-            let inspector = Inspector::without_haproxy(settings(config)).await?;
-            notify::ready_within(OPENING);
+            let inspector = Inspector::without_haproxy(haproxy_settings(config)).await?;
+            notify::ready_within(READY_TIMEOUT);
             return Ok(Self {
                 proxy: None,
                 inspector,
-                complaint: None,
+                last_error: None,
             });
         }
-        let proxy = Proxy::open(settings(config)).await?;
+        let proxy = Proxy::open(haproxy_settings(config)).await?;
         if proxy.has_lost_certificates() {
             restore_certificates(config, &proxy);
         }
         let mut standalone = Self {
             inspector: proxy.inspector(),
             proxy: Some(proxy),
-            complaint: None,
+            last_error: None,
         };
         if config.haproxy.process().is_service() {
             // HAProxy's unit may be ordered after the agent's, so starting it before reporting readiness could
@@ -67,7 +67,7 @@ impl Standalone {
             notify::ready();
         }
         standalone.restore().await;
-        notify::ready_within(OPENING);
+        notify::ready_within(READY_TIMEOUT);
         Ok(standalone)
     }
 
@@ -76,15 +76,15 @@ impl Standalone {
     ///
     /// # Errors
     /// Fails on an error that retrying cannot fix.
-    pub(crate) async fn until_ready(
+    pub(crate) async fn run_until_ready(
         &mut self,
         config: &Config,
         stop: &CancellationToken,
-    ) -> Result<Option<Parts>, AgentError> {
-        let mut marker: Option<Apart> = None;
+    ) -> Result<Option<AgentResources>, AgentError> {
+        let mut marker: Option<StandaloneMarker> = None;
         while !stop.is_cancelled() {
             let start = Instant::now();
-            let opened = Parts::open(config).await;
+            let opened = AgentResources::open(config).await;
             // The agent is now either listening or about to report why not, so the service manager need not wait any
             // longer.
             notify::ready();
@@ -93,10 +93,10 @@ impl Standalone {
                     if marker.is_some() {
                         tracing::info!("the error that kept this node out of its fleet is resolved");
                     }
-                    Apart::clear(config);
+                    StandaloneMarker::clear(config);
                     return Ok(Some(resources));
                 }
-                Err(error) if !error.may_pass() => return Err(error),
+                Err(error) if !error.is_retryable() => return Err(error),
                 Err(error) => with_causes(&error),
             };
             if marker.as_ref().is_none_or(|marker| marker.reason != error) {
@@ -106,22 +106,22 @@ impl Standalone {
                 );
                 notify::status(&format!("managing HAProxy in standalone mode: {error}"));
                 let since_ms = marker.as_ref().map(|marker| marker.since_ms);
-                marker = Some(Apart::note(config, error, since_ms));
+                marker = Some(StandaloneMarker::write(config, error, since_ms));
             }
-            let retry_at = Instant::now() + RETRY.max(start.elapsed() * RETRY_SHARE);
+            let retry_at = Instant::now() + MIN_RETRY_DELAY.max(start.elapsed() * RETRY_DELAY_FACTOR);
             while Instant::now() < retry_at && !stop.is_cancelled() {
-                self.look().await;
+                self.poll_haproxy().await;
                 tokio::select! {
                     () = stop.cancelled() => {}
-                    () = tokio::time::sleep(LOOK) => {}
+                    () = tokio::time::sleep(POLL_INTERVAL) => {}
                 }
             }
         }
-        Apart::clear(config);
+        StandaloneMarker::clear(config);
         Ok(None)
     }
 
-    async fn look(&mut self) {
+    async fn poll_haproxy(&mut self) {
         if let Some(proxy) = &mut self.proxy {
             proxy.observe().await;
             self.restore().await;
@@ -133,23 +133,23 @@ impl Standalone {
             return;
         };
         let restored = match proxy.restore_last().await {
-            Ok(None) => proxy.complete_last().await,
+            Ok(None) => proxy.restore_omitted().await,
             restored => restored,
         };
         match restored {
             Ok(Some(restart)) => {
-                self.complaint = None;
+                self.last_error = None;
                 log_restart(&restart);
             }
             Ok(None) => {}
             Err(error) => {
                 let error = with_causes(&error);
-                if self.complaint.as_ref() != Some(&error) {
+                if self.last_error.as_ref() != Some(&error) {
                     tracing::error!(
                         error,
                         "failed to restore all or part of HAProxy's last configuration"
                     );
-                    self.complaint = Some(error);
+                    self.last_error = Some(error);
                 }
             }
         }
@@ -165,7 +165,7 @@ fn restore_certificates(config: &Config, proxy: &Proxy) {
         let newest = newest.map_err(|error| with_causes(&error))?;
         let vault = open_vault(config).map_err(|error| with_causes(&error))?;
         let inspector = proxy.inspector();
-        hold_certificates(newest.as_ref(), &vault, inspector.certificates())
+        write_certificates(newest.as_ref(), &vault, inspector.certificates())
             .map_err(|error| with_causes(&error))
     };
     if let Err(error) = restore() {

@@ -12,7 +12,7 @@ use crate::config::Config;
 
 /// The state of an agent that manages HAProxy but does not participate in its fleet.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Apart {
+pub struct StandaloneMarker {
     /// The error that prevents participation, including its remedy.
     pub reason: String,
     /// The time at which standalone mode started, in milliseconds since the Unix epoch.
@@ -21,16 +21,16 @@ pub struct Apart {
     process: Option<ProcessId>,
 }
 
-impl Apart {
+impl StandaloneMarker {
     /// Reads the marker. Returns `None` if the agent participates in its fleet or is not running.
     pub fn read(config: &Config) -> Option<Self> {
-        let text = fs::read_to_string(note(config)).ok()?;
+        let text = fs::read_to_string(marker_path(config)).ok()?;
         let marker: Self = serde_json::from_str(&text).ok()?;
         marker.process?.is_alive().then_some(marker)
     }
 
     /// Writes the marker for this process. A failed write is tolerated, because the log also has the reason.
-    pub(crate) fn note(config: &Config, reason: String, since_ms: Option<i64>) -> Self {
+    pub(crate) fn write(config: &Config, reason: String, since_ms: Option<i64>) -> Self {
         let now = || jiff::Timestamp::now().as_millisecond();
         let marker = Self {
             reason,
@@ -38,7 +38,7 @@ impl Apart {
             process: ProcessId::of(std::process::id()),
         };
         let text = serde_json::to_string_pretty(&marker).unwrap_or_default();
-        if let Err(error) = file::write(&note(config), text.as_bytes(), file::PUBLIC) {
+        if let Err(error) = file::write(&marker_path(config), text.as_bytes(), file::PUBLIC) {
             tracing::debug!(%error, "failed to write the standalone marker");
         }
         marker
@@ -46,11 +46,11 @@ impl Apart {
 
     /// Removes the marker when the agent joins its fleet or exits.
     pub(crate) fn clear(config: &Config) {
-        let _ = file::remove(&note(config));
+        let _ = file::remove(&marker_path(config));
     }
 }
 
-fn note(config: &Config) -> PathBuf {
+fn marker_path(config: &Config) -> PathBuf {
     config.data_dir.join("apart.json")
 }
 
@@ -68,17 +68,17 @@ mod tests {
         );
         fs::write(&path, text).unwrap();
         let config = Config::load(&path).unwrap();
-        assert_eq!(Apart::read(&config), None);
-        let marker = Apart::note(&config, "the store is damaged".into(), Some(7));
+        assert_eq!(StandaloneMarker::read(&config), None);
+        let marker = StandaloneMarker::write(&config, "the store is damaged".into(), Some(7));
         assert_eq!(marker.since_ms, 7);
-        assert_eq!(Apart::read(&config), Some(marker.clone()));
-        let stale = Apart {
+        assert_eq!(StandaloneMarker::read(&config), Some(marker.clone()));
+        let stale = StandaloneMarker {
             process: None,
             ..marker
         };
-        fs::write(note(&config), serde_json::to_string(&stale).unwrap()).unwrap();
-        assert_eq!(Apart::read(&config), None, "a stale marker must be ignored");
-        Apart::clear(&config);
-        assert!(!note(&config).exists());
+        fs::write(marker_path(&config), serde_json::to_string(&stale).unwrap()).unwrap();
+        assert_eq!(StandaloneMarker::read(&config), None, "a stale marker must be ignored");
+        StandaloneMarker::clear(&config);
+        assert!(!marker_path(&config).exists());
     }
 }

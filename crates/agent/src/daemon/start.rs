@@ -10,16 +10,16 @@ use hafleet_api::query::QueryService;
 use hafleet_api::{Gate, Relay};
 use hafleet_changes::{Changes, RolloutController, rollout};
 use hafleet_cluster::{Cluster, PeerServer};
-use hafleet_controllers::blocklist::controller::{Blocklist, BlocklistController};
-use hafleet_controllers::certificates::served::{self, ServedLoop};
+use hafleet_controllers::blocklist::controller::{BlocklistHandle, BlocklistController};
+use hafleet_controllers::certificates::served::{self, CertificateMonitor};
 use hafleet_controllers::certificates::writer::CertificateWriter;
-use hafleet_controllers::members::leave::Leaving;
-use hafleet_controllers::rate_limits::controller::{Counts, RateLimitController};
+use hafleet_controllers::members::leave::LeaveSignal;
+use hafleet_controllers::rate_limits::controller::{FleetCounts, RateLimitController};
 use hafleet_controllers::virtual_ip::vrrp;
-use hafleet_controllers::virtual_ip::vrrp::controller::{Trouble, VrrpController};
+use hafleet_controllers::virtual_ip::vrrp::controller::{UnsupervisedVips, VrrpController};
 use hafleet_controllers::{blocklist, rate_limits};
 use hafleet_dataplane::{
-    DataPlaneLoop, LocalNode, ReloadLog, ReloadPace, Renderer, ResolverLoop, control_loop, resolver,
+    DataPlaneLoop, LocalNode, ReloadLog, ReloadLimiter, Renderer, ResolverLoop, control_loop, resolver,
 };
 use hafleet_gateways::elb::AccessLogs;
 use hafleet_haproxy::{Blocker, Proxy};
@@ -40,34 +40,34 @@ use tower::util::MapResponseLayer;
 
 use super::error::AgentError;
 use super::leader_tasks::spawn_leader_tasks;
-use super::resources::Parts;
+use super::resources::AgentResources;
 use super::standalone::Standalone;
 use super::tasks::Tasks;
 use crate::api::query::QueryApi;
 use crate::api::{AdminApi, elb, lb_agent};
 use crate::config::Config;
-use crate::health::activity::{self, Activity, ActivityLoop};
-use crate::health::backend_monitor::{self, HealthLoop};
+use crate::health::activity::{self, ActivityHistory, ActivityLoop};
+use crate::health::backend_monitor::{self, BackendMonitor};
 use crate::health::change_history::ChangeHistory;
-use crate::health::route_monitor::{self, WaysLoop};
+use crate::health::route_monitor::{self, RouteMonitor};
 use crate::health::status::StatusSource;
-use crate::health::traffic::Traffic;
-use crate::host::conditions::{self, MachineLoop};
+use crate::health::traffic::TrafficTracker;
+use crate::host::conditions::{self, HostMonitor};
 use crate::host::metadata;
 use crate::http::dashboard::Logins;
 use crate::http::statsd::StatsdLoop;
-use crate::http::{self, Sources};
+use crate::http::{self, HttpHandles};
 use crate::otlp::{self, OtlpLoop};
 use crate::ports::Ports;
 use crate::request_limits::RequestGuard;
 use crate::trust::admissions::{self, Admissions, AdmissionsLoop};
-use crate::trust::issuer::Issuers;
-use crate::trust::join_listener::{self, Door};
-use crate::trust::joins::Issuing;
+use crate::trust::intermediate_ca::IntermediateCaProvider;
+use crate::trust::join_listener::{self, JoinListener};
+use crate::trust::joins::Enrollment;
 use crate::trust::renewal::{self, RenewalLoop};
 use crate::trust::revocations::{self, RevocationLoop};
 use crate::trust::rpc::TrustApi;
-use crate::trust::security::Guarded;
+use crate::trust::security::SecurityChecker;
 
 /// The name of the task that owns HAProxy.
 pub(super) const DATA_PLANE: &str = "HAProxy";
@@ -77,17 +77,17 @@ pub(super) fn start(
     config: &Config,
     features: Features,
     standalone: Standalone,
-    parts: Parts,
+    parts: AgentResources,
     hangups: Signal,
     stop: &CancellationToken,
-) -> Result<(Cluster, Leaving, Tasks), AgentError> {
+) -> Result<(Cluster, LeaveSignal, Tasks), AgentError> {
     let Standalone {
         proxy, inspector, ..
     } = standalone;
     let (cluster, credentials, http) = (parts.cluster, parts.credentials, parts.http);
     tracing::info!(node = %config.node_id, fleet = %config.fleet, address = %config.address(), "agent started");
 
-    let mut tasks = Tasks::until(stop);
+    let mut tasks = Tasks::new(stop);
     let (name, node) = (config.fleet.clone(), config.node_id.clone());
     let fleet = Fleet::new(name, node, cluster.clone(), parts.vault, &config.data_dir);
     let renderer = Renderer {
@@ -96,15 +96,15 @@ pub(super) fn start(
         ..Renderer::new(fleet.clone(), inspector, &config.data_dir)
     };
     let (tokens, join_port) = parts.joins;
-    let issuing = Arc::new(Issuing {
-        issuers: Issuers {
+    let issuing = Arc::new(Enrollment {
+        ca_provider: IntermediateCaProvider {
             config: Arc::new(config.clone()),
             credentials: Arc::clone(&credentials),
-            certificates: fleet.secrets.clone(),
+            secrets: fleet.secrets.clone(),
         },
         tokens,
         admissions: Admissions::open(&config.data_dir),
-        door: Door::at(join_port),
+        listener: JoinListener::new(join_port),
         credentials: Arc::clone(&credentials),
         cluster: cluster.clone(),
         audit: parts.audit.clone(),
@@ -112,12 +112,12 @@ pub(super) fn start(
     let (traces, trace_receiver) = Traces::new(config.node_id.clone(), config.traces.is_some());
     let incoming = Incoming::with_limits(parts.listener, &credentials, config.limits.connections())
         .map_err(|error| AgentError::Server(error.to_string()))?;
-    let local = LocalNode::new(renderer.clone(), parts.own, &config.data_dir);
+    let local = LocalNode::new(renderer.clone(), parts.local_config, &config.data_dir);
     let status = StatusSource {
         fleet: fleet.clone(),
         local: local.clone(),
         history: ChangeHistory::new(cluster.clone(), fleet.specs.clone()),
-        activity: Activity::default(),
+        activity: ActivityHistory::default(),
     };
     let queries = QueryApi {
         fleet: fleet.clone(),
@@ -125,8 +125,8 @@ pub(super) fn start(
         status: status.clone(),
         monitor: Arc::default(),
         credentials: Arc::clone(&credentials),
-        guarded: Guarded::new(config),
-        turns: Permits::new(2, "queries"),
+        security: SecurityChecker::new(config),
+        permits: Permits::new(2, "queries"),
     };
     let (statistics, problems) = (Arc::new(queries.clone()), Arc::new(status.clone()));
     let changes = Changes::new(
@@ -136,11 +136,11 @@ pub(super) fn start(
         statistics,
         problems,
     );
-    let blocklist = Blocklist {
+    let blocklist = BlocklistHandle {
         fleet: fleet.clone(),
         lists: renderer.lists.clone(),
         blocker: (proxy.as_ref()).map(|_| Blocker::new(renderer.inspector.clone())),
-        standing: watch::Sender::default(),
+        status: watch::Sender::default(),
     };
     let certificates = CertificateWriter {
         fleet: fleet.clone(),
@@ -156,7 +156,7 @@ pub(super) fn start(
         trust: TrustApi {
             fleet: fleet.clone(),
             revocations: parts.revocations,
-            issuing: Arc::clone(&issuing),
+            enrollment: Arc::clone(&issuing),
             certificates: certificates.clone(),
         },
         certificates,
@@ -164,8 +164,8 @@ pub(super) fn start(
         acme: Arc::default(),
         discovery: Arc::default(),
         dns: Arc::default(),
-        leaving: Leaving::default(),
-        counts: Counts::default(),
+        leaving: LeaveSignal::default(),
+        counts: FleetCounts::default(),
         status,
         queries,
         credentials: Arc::clone(&credentials),
@@ -181,11 +181,11 @@ pub(super) fn start(
     if let Some((collector, receiver)) = config.traces.clone().zip(trace_receiver) {
         let names = (&config.fleet, &config.node_id);
         let traces = OtlpLoop::new(collector, names, cluster.clone(), receiver);
-        tasks.reconcile(traces, otlp::PACE);
+        tasks.reconcile(traces, otlp::SCHEDULE);
     }
     spawn_node(&mut tasks, config, &api, parts.ports);
-    tasks.reconcile(parts.addresses, metadata::ADDRESSES_PACE);
-    tasks.reconcile(parts.instance, metadata::INSTANCE_PACE);
+    tasks.reconcile(parts.addresses, metadata::ADDRESSES_SCHEDULE);
+    tasks.reconcile(parts.instance, metadata::INSTANCE_SCHEDULE);
     spawn_trust(&mut tasks, &api.trust);
     let joins = join_listener::serve(issuing, config.limits.connections(), stop.clone());
     tasks.spawn_fallible("issuer", joins);
@@ -194,15 +194,15 @@ pub(super) fn start(
     let leaving = api.leaving.clone();
     tasks.spawn(
         "reloads by signal",
-        reload_on(hangups, api.local.reloads.clone()),
+        reload_on_sighup(hangups, api.local.reloads.clone()),
     );
     // Listeners.
     let limits = config.limits.requests();
     let gate = Gate::new(Arc::clone(&credentials), Arc::new(api.audit.clone()));
     let rollouts = LeaderLoop::new(&fleet, RolloutController::new(api.rollouts.clone()));
-    tasks.reconcile(rollouts, rollout::controller::PACE);
+    tasks.reconcile(rollouts, rollout::controller::SCHEDULE);
     let lb_agent_server = lb_agent::serve(
-        parts.callers,
+        parts.lb_agent,
         api.clone(),
         gate.clone(),
         config.limits.clone(),
@@ -220,7 +220,7 @@ pub(super) fn start(
     tasks.spawn_fallible("ELB listener", elb);
     if let Some(directory) = config.elb.as_ref().and_then(|elb| elb.access_logs.clone()) {
         let logs = AccessLogs {
-            mark: config.data_dir.join("access-logs"),
+            checkpoint_file: config.data_dir.join("access-logs"),
             directory,
             fleet: config.fleet.to_string(),
             node: config.node_id.to_string(),
@@ -235,7 +235,7 @@ pub(super) fn start(
     let guard = RequestGuard::new(limits.clone());
     let relay = Relay::new(Arc::new(fleet.clone()));
     let dashboard_service = guard.layer(gate.layer(relay.layer(services.clone())));
-    let sources = Sources {
+    let sources = HttpHandles {
         fleet,
         local: api.local,
         status: api.status,
@@ -259,7 +259,7 @@ pub(super) fn start(
     tasks.spawn_fallible("HTTP listener", http_server);
     let server = limits.server();
     let server = server
-        .layer(MapResponseLayer::new(clocks::dated))
+        .layer(MapResponseLayer::new(clocks::with_date_header))
         .layer(guard)
         .layer(gate)
         .layer(relay)
@@ -278,7 +278,7 @@ pub(super) fn start(
 
 /// Reloads HAProxy on each SIGHUP, which `systemctl reload` sends. HAProxy then rereads the files that its
 /// configuration refers to.
-async fn reload_on(mut hangups: Signal, reloads: ReloadLog) {
+async fn reload_on_sighup(mut hangups: Signal, reloads: ReloadLog) {
     while hangups.recv().await.is_some() {
         tracing::info!(
             "received SIGHUP; reloading HAProxy (changes to agent.toml require an agent restart)"
@@ -297,39 +297,39 @@ fn spawn_haproxy(
     stop: &CancellationToken,
 ) {
     let (cluster, renderer) = (&api.fleet.cluster, &api.local.renderer);
-    let pace = ReloadPace::new(config.haproxy.reload_min_interval.duration());
+    let pace = ReloadLimiter::new(config.haproxy.reload_min_interval.duration());
     let data_plane = DataPlaneLoop::new(proxy, api.local.clone(), pace, api.traces.clone());
-    let data_plane = reconcile::run(data_plane, control_loop::PACE, stop.clone());
+    let data_plane = reconcile::run(data_plane, control_loop::SCHEDULE, stop.clone());
     tasks.spawn(DATA_PLANE, data_plane);
     if let Some(blocks) = BlocklistController::new(&api.blocklist) {
-        tasks.reconcile(blocks, blocklist::controller::PACE);
+        tasks.reconcile(blocks, blocklist::controller::SCHEDULE);
     }
     let traffic_file = config.data_dir.join("traffic.json");
     let (specs, monitor) = (api.fleet.specs.clone(), api.queries.monitor.clone());
-    let traffic = Traffic::open(cluster.clone(), specs, monitor, traffic_file);
+    let traffic = TrafficTracker::open(cluster.clone(), specs, monitor, traffic_file);
     let (inspector, activity) = (renderer.inspector.clone(), api.status.activity.clone());
-    let health = HealthLoop::new(
+    let health = BackendMonitor::new(
         inspector.clone(),
         cluster.clone(),
         activity.clone(),
         traffic,
     );
-    tasks.reconcile(health, backend_monitor::PACE);
+    tasks.reconcile(health, backend_monitor::SCHEDULE);
     let limits = RateLimitController {
         renderer: renderer.clone(),
         counts: api.counts.clone(),
     };
-    tasks.reconcile(limits, rate_limits::controller::PACE);
-    let routes = WaysLoop::new(cluster.clone(), renderer.clone());
-    tasks.reconcile(routes, route_monitor::PACE);
-    let certificates = ServedLoop::new(renderer.clone(), api.served.clone());
-    tasks.reconcile(certificates, served::PACE);
+    tasks.reconcile(limits, rate_limits::controller::SCHEDULE);
+    let routes = RouteMonitor::new(cluster.clone(), renderer.clone());
+    tasks.reconcile(routes, route_monitor::SCHEDULE);
+    let certificates = CertificateMonitor::new(renderer.clone(), api.served.clone());
+    tasks.reconcile(certificates, served::SCHEDULE);
     tasks.reconcile(
         ActivityLoop {
             inspector,
             activity,
         },
-        activity::PACE,
+        activity::SCHEDULE,
     );
     if let Some(statsd) = &config.statsd {
         let metrics = StatsdLoop::new(statsd.clone(), api.local.clone());
@@ -342,28 +342,28 @@ fn spawn_haproxy(
 fn spawn_node(tasks: &mut Tasks, config: &Config, api: &AdminApi, ports: Ports) {
     let (fleet, renderer) = (&api.fleet, &api.local.renderer);
     let resolver_loop = ResolverLoop::new(renderer.resolver.clone(), fleet.specs.clone());
-    tasks.reconcile(resolver_loop, resolver::PACE);
-    let vrrp_condition = Trouble::default();
-    let machine = MachineLoop::new(config, ports, renderer, vrrp_condition.clone());
-    tasks.reconcile(machine, conditions::PACE);
+    tasks.reconcile(resolver_loop, resolver::SCHEDULE);
+    let vrrp_condition = UnsupervisedVips::default();
+    let machine = HostMonitor::new(config, ports, renderer, vrrp_condition.clone());
+    tasks.reconcile(machine, conditions::SCHEDULE);
     if !config.witness {
         let vips = VrrpController::new(fleet.clone(), &config.data_dir, vrrp_condition);
-        tasks.reconcile(vips, vrrp::controller::PACE);
+        tasks.reconcile(vips, vrrp::controller::SCHEDULE);
     }
     let clocks = ClockLoop::new(fleet.clone(), config.data_dir.clone());
-    tasks.reconcile(clocks, clocks::PACE);
+    tasks.reconcile(clocks, clocks::SCHEDULE);
 }
 
 /// Starts the loops that maintain the node certificate, admissions, revocation lists and encryption keys.
 fn spawn_trust(tasks: &mut Tasks, trust: &TrustApi) {
     let cluster = trust.fleet.cluster.clone();
-    tasks.reconcile(SealingLoop::new(trust.fleet.clone()), sealing::PACE);
-    let renewal = RenewalLoop::new(trust.issuing.issuers.clone(), trust.certificates.clone());
-    tasks.reconcile(renewal, renewal::PACE);
-    let admissions = AdmissionsLoop::new(trust.issuing.admissions.clone(), cluster.clone());
-    tasks.reconcile(admissions, admissions::PACE);
+    tasks.reconcile(SealingLoop::new(trust.fleet.clone()), sealing::SCHEDULE);
+    let renewal = RenewalLoop::new(trust.enrollment.ca_provider.clone(), trust.certificates.clone());
+    tasks.reconcile(renewal, renewal::SCHEDULE);
+    let admissions = AdmissionsLoop::new(trust.enrollment.admissions.clone(), cluster.clone());
+    tasks.reconcile(admissions, admissions::SCHEDULE);
     let revocations = RevocationLoop::new(trust.revocations.clone(), cluster);
-    tasks.reconcile(revocations, revocations::PACE);
+    tasks.reconcile(revocations, revocations::SCHEDULE);
 }
 
 /// Builds the gRPC services and the reporter for the gRPC health service.

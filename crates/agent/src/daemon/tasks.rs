@@ -9,7 +9,7 @@ use std::collections::HashMap;
 use std::fmt;
 use std::panic::PanicHookInfo;
 
-use hafleet_state::{Pace, Reconcile, reconcile};
+use hafleet_state::{Schedule, Reconcile, reconcile};
 use tokio::sync::watch;
 use tokio::task::{Id, JoinSet};
 use tokio_util::sync::CancellationToken;
@@ -26,16 +26,16 @@ const PANIC_VARIABLE: &str = "HAFLEET_TEST_PANIC";
 
 /// An unexpected exit or panic of a task, which stops the agent.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Fall {
+pub struct TaskFailure {
     /// The task's name, or the source location of the panic if the task has no name.
     pub task: String,
     /// A predicate that describes the failure, such as `panicked: …`.
-    pub how: String,
+    pub description: String,
 }
 
-impl fmt::Display for Fall {
+impl fmt::Display for TaskFailure {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "the task {} {}", self.task, self.how)
+        write!(f, "the task {} {}", self.task, self.description)
     }
 }
 
@@ -49,7 +49,7 @@ pub(crate) struct Tasks {
 
 impl Tasks {
     /// Creates an empty set whose control loops exit when `stop` is cancelled.
-    pub(crate) fn until(stop: &CancellationToken) -> Self {
+    pub(crate) fn new(stop: &CancellationToken) -> Self {
         Self {
             stop: stop.clone(),
             ..Self::default()
@@ -57,7 +57,7 @@ impl Tasks {
     }
 
     /// Spawns a control loop under its `Reconcile::NAME`.
-    pub(crate) fn reconcile<R: Reconcile + 'static>(&mut self, reconciler: R, pace: Pace) {
+    pub(crate) fn reconcile<R: Reconcile + 'static>(&mut self, reconciler: R, pace: Schedule) {
         self.spawn(R::NAME, reconcile::run(reconciler, pace, self.stop.clone()));
     }
 
@@ -80,7 +80,7 @@ impl Tasks {
     ) {
         let named = NAME.scope(name, async move {
             #[cfg(debug_assertions)]
-            panic_if_asked(name);
+            panic_if_requested(name);
             task.await
         });
         let handle = self.running.spawn(named);
@@ -88,7 +88,7 @@ impl Tasks {
     }
 
     /// Waits for the first task to exit, fail or panic. Never completes if the set is empty. Cancel-safe.
-    pub(crate) async fn fallen(&mut self) -> Fall {
+    pub(crate) async fn next_failure(&mut self) -> TaskFailure {
         let Some(result) = self.running.join_next_with_id().await else {
             return std::future::pending().await;
         };
@@ -99,19 +99,19 @@ impl Tasks {
                 let id = error.id();
                 let description = error.try_into_panic().map_or_else(
                     |error| error.to_string(),
-                    |panic| format!("panicked: {}", words(&*panic)),
+                    |panic| format!("panicked: {}", panic_message(&*panic)),
                 );
                 (id, description)
             }
         };
-        Fall {
-            task: self.name(id).to_owned(),
-            how: description,
+        TaskFailure {
+            task: self.take_name(id).to_owned(),
+            description,
         }
     }
 
     /// Waits for the task called `name` to exit, reaping other tasks that exit in the meantime.
-    pub(crate) async fn finish(&mut self, name: &'static str) {
+    pub(crate) async fn wait_for(&mut self, name: &'static str) {
         while self.names.values().any(|running| *running == name) {
             let Some(result) = self.running.join_next_with_id().await else {
                 return;
@@ -121,7 +121,7 @@ impl Tasks {
         }
     }
 
-    fn name(&mut self, id: Id) -> &'static str {
+    fn take_name(&mut self, id: Id) -> &'static str {
         self.names.remove(&id).unwrap_or("(unnamed)")
     }
 }
@@ -131,13 +131,13 @@ impl Tasks {
     clippy::panic,
     reason = "requested by a test, and only in debug builds"
 )]
-fn panic_if_asked(name: &str) {
+fn panic_if_requested(name: &str) {
     if std::env::var(PANIC_VARIABLE).is_ok_and(|requested| requested == name) {
         panic!("{PANIC_VARIABLE} asks for it");
     }
 }
 
-fn words(panic: &(dyn Any + Send)) -> String {
+fn panic_message(panic: &(dyn Any + Send)) -> String {
     let text = panic.downcast_ref::<&str>().map(|text| (*text).to_owned());
     text.or_else(|| panic.downcast_ref::<String>().cloned())
         .unwrap_or_else(|| "no message".to_owned())
@@ -145,18 +145,18 @@ fn words(panic: &(dyn Any + Send)) -> String {
 
 /// An observer of panics on any thread of this process.
 #[derive(Debug)]
-pub(crate) struct Panics(watch::Receiver<Option<Fall>>);
+pub(crate) struct PanicWatcher(watch::Receiver<Option<TaskFailure>>);
 
-impl Panics {
+impl PanicWatcher {
     /// Installs a panic hook that also calls the previous hook.
-    pub(crate) fn watch() -> Self {
+    pub(crate) fn install() -> Self {
         let (sender, receiver) = watch::channel(None);
         let previous_hook = std::panic::take_hook();
         std::panic::set_hook(Box::new(move |panic| {
             sender.send_if_modified(|first| {
                 let is_first = first.is_none();
                 if is_first {
-                    *first = Some(fall(panic));
+                    *first = Some(failure_from_panic(panic));
                 }
                 is_first
             });
@@ -167,7 +167,7 @@ impl Panics {
     }
 
     /// Waits for the first panic. Cancel-safe.
-    pub(crate) async fn first(&mut self) -> Fall {
+    pub(crate) async fn first(&mut self) -> TaskFailure {
         let first = self.0.wait_for(Option::is_some).await;
         match first.ok().and_then(|first| first.clone()) {
             Some(failure) => failure,
@@ -176,16 +176,16 @@ impl Panics {
     }
 }
 
-fn fall(panic: &PanicHookInfo<'_>) -> Fall {
+fn failure_from_panic(panic: &PanicHookInfo<'_>) -> TaskFailure {
     let location = panic.location().map(ToString::to_string);
     let location = location.unwrap_or_else(|| "an unknown location".to_owned());
     let text = panic.payload().downcast_ref::<&str>().copied();
     let text = text.or_else(|| panic.payload().downcast_ref::<String>().map(String::as_str));
-    Fall {
+    TaskFailure {
         task: NAME
             .try_with(|name| (*name).to_owned())
             .unwrap_or_else(|_| format!("at {location}")),
-        how: format!(
+        description: format!(
             "panicked: {} ({location})",
             text.unwrap_or("no message")
         ),
@@ -201,10 +201,10 @@ mod tests {
         let mut tasks = Tasks::default();
         tasks.spawn("patient", std::future::pending());
         tasks.spawn("hasty", async {});
-        let failure = tasks.fallen().await;
+        let failure = tasks.next_failure().await;
         assert_eq!(failure.to_string(), "the task hasty exited unexpectedly");
         tasks.spawn("clumsy", async { panic!("over the edge") });
-        let failure = tasks.fallen().await;
+        let failure = tasks.next_failure().await;
         assert_eq!(failure.to_string(), "the task clumsy panicked: over the edge");
     }
 
@@ -215,28 +215,28 @@ mod tests {
         tasks.spawn("patient", std::future::pending());
         tasks.spawn("awaited", async move { drop(stopped.await) });
         drop(stop);
-        tasks.finish("awaited").await;
-        tasks.finish("awaited").await;
-        tasks.finish("never started").await;
+        tasks.wait_for("awaited").await;
+        tasks.wait_for("awaited").await;
+        tasks.wait_for("never started").await;
     }
 
     /// The panic hook is global, so this test relies on running in its own process.
     #[tokio::test]
     async fn panic_in_unnamed_task_reports_location() {
-        let mut panics = Panics::watch();
+        let mut panics = PanicWatcher::install();
         tokio::spawn(async { panic!("in an unnamed task") });
         let failure = panics.first().await;
         assert!(failure.task.contains("tasks.rs"), "{failure}");
-        assert!(failure.how.contains("an unnamed task"), "{failure}");
+        assert!(failure.description.contains("an unnamed task"), "{failure}");
     }
 
     #[tokio::test]
     async fn panic_in_named_task_reports_name() {
-        let mut panics = Panics::watch();
+        let mut panics = PanicWatcher::install();
         let mut tasks = Tasks::default();
         tasks.spawn("clumsy", async { panic!("over the edge") });
         let failure = panics.first().await;
         assert_eq!(failure.task, "clumsy");
-        assert!(failure.how.contains("over the edge"), "{failure}");
+        assert!(failure.description.contains("over the edge"), "{failure}");
     }
 }

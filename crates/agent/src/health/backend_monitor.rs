@@ -8,61 +8,61 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use hafleet_cluster::{Cluster, View};
-use hafleet_dataplane::{Runs, runs};
+use hafleet_dataplane::{RunningState, running_state};
 use hafleet_haproxy::Inspector;
-use hafleet_kit::occupy;
-use hafleet_model::report::{BackendTrouble, TroubledBackends};
+use hafleet_kit::block_in_place;
+use hafleet_model::report::{DegradedBackend, DegradedBackends};
 use hafleet_query::{Row, RowKind, ServerState, Statistics};
-use hafleet_state::{Activation, Outcome, Pace, Reconcile, watch_for};
+use hafleet_state::{Activation, Outcome, Schedule, Reconcile, watch_for};
 use tokio::sync::watch;
 use tokio::time::Instant;
 
-use super::activity::Activity;
-use super::traffic::Traffic;
+use super::activity::ActivityHistory;
+use super::traffic::TrafficTracker;
 
-pub(crate) const PACE: Pace = Pace::every_ms(5_000).backoff_ms(5_000, 60_000);
+pub(crate) const SCHEDULE: Schedule = Schedule::every_ms(5_000).backoff_ms(5_000, 60_000);
 /// How long polling stays fast after a configuration change, while the first health checks complete.
-const CLOSELY: Duration = Duration::from_secs(20);
-const CLOSE_INTERVAL: Duration = Duration::from_secs(1);
+const FAST_POLL_DURATION: Duration = Duration::from_secs(20);
+const FAST_POLL_INTERVAL: Duration = Duration::from_secs(1);
 /// With more degraded backends than this, all servers are fetched in one query.
-const MANY: usize = 8;
+const MAX_PER_BACKEND_QUERIES: usize = 8;
 /// The number of polls between such queries while backend counters are unchanged. Different servers may be DOWN even if
 /// the counts are equal.
-const LOOKS_BETWEEN: u32 = 3;
-const REPORTED: usize = 8;
+const POLLS_PER_FULL_REFRESH: u32 = 3;
+const MAX_REPORTED_BACKENDS: usize = 8;
 /// The cause reported for an empty backend.
 const NO_SERVERS: &str = "The backend has no servers";
-const MAX_CAUSE: usize = 160;
+const MAX_CAUSE_CHARS: usize = 160;
 
-pub(crate) struct HealthLoop {
+pub(crate) struct BackendMonitor {
     inspector: Inspector,
     cluster: Cluster,
     view: watch::Receiver<Arc<View>>,
-    seen: BTreeMap<String, Seen>,
-    begun: Begun,
-    looks: u32,
-    runs: Runs,
-    closely_until: Instant,
-    last_look: Instant,
-    activity: Activity,
-    traffic: Traffic,
+    backends: BTreeMap<String, BackendSnapshot>,
+    failure_starts: FailureStarts,
+    poll_count: u32,
+    running: RunningState,
+    fast_poll_until: Instant,
+    last_poll: Instant,
+    activity: ActivityHistory,
+    traffic: TrafficTracker,
 }
 
 /// The state of a backend when its servers were last fetched.
-struct Seen {
-    figures: [String; 4],
-    trouble: Option<BackendTrouble>,
+struct BackendSnapshot {
+    fingerprint: [String; 4],
+    failure: Option<DegradedBackend>,
     /// The number of serving servers, if all of the backend's servers were serving.
-    all: Option<u64>,
+    full_count: Option<u64>,
 }
 
 /// The last failure of each backend. Preserves its start time across reloads, which reset HAProxy's counters.
 #[derive(Default)]
-struct Begun(BTreeMap<String, BackendTrouble>);
+struct FailureStarts(BTreeMap<String, DegradedBackend>);
 
-impl Begun {
+impl FailureStarts {
     /// Records `failure`, and backdates it if it continues the backend's previous failure.
-    fn date(&mut self, failure: &mut BackendTrouble) {
+    fn record(&mut self, failure: &mut DegradedBackend) {
         if let Some(previous) = self.0.get(&failure.backend) {
             let mut down = previous.down.iter();
             let is_same = (previous.is_down && failure.is_down)
@@ -75,28 +75,28 @@ impl Begun {
         self.0.insert(failure.backend.clone(), failure.clone());
     }
 
-    fn keep(&mut self, predicate: impl Fn(&str) -> bool) {
+    fn retain(&mut self, predicate: impl Fn(&str) -> bool) {
         self.0.retain(|name, _| predicate(name));
     }
 }
 
-impl HealthLoop {
+impl BackendMonitor {
     pub(crate) fn new(
         inspector: Inspector,
         cluster: Cluster,
-        activity: Activity,
-        traffic: Traffic,
+        activity: ActivityHistory,
+        traffic: TrafficTracker,
     ) -> Self {
         Self {
             inspector,
             view: cluster.view(),
             cluster,
-            seen: BTreeMap::new(),
-            begun: Begun::default(),
-            looks: 0,
-            runs: Runs::default(),
-            closely_until: Instant::now(),
-            last_look: Instant::now(),
+            backends: BTreeMap::new(),
+            failure_starts: FailureStarts::default(),
+            poll_count: 0,
+            running: RunningState::default(),
+            fast_poll_until: Instant::now(),
+            last_poll: Instant::now(),
             activity,
             traffic,
         }
@@ -104,120 +104,120 @@ impl HealthLoop {
 
     /// Fetches the rows selected by `mask`. Returns `None` if HAProxy is down or unresponsive, which the data plane
     /// reports.
-    async fn ask(&self, mask: u8) -> Option<Statistics> {
-        let output = self.inspector.words(mask, false).await.ok()??;
-        occupy(|| Statistics::parse(&output.stat)).ok()
+    async fn fetch_stats(&self, mask: u8) -> Option<Statistics> {
+        let output = self.inspector.raw_stats(mask, false).await.ok()??;
+        block_in_place(|| Statistics::parse(&output.stat)).ok()
     }
 
-    async fn look(&mut self) -> Option<()> {
+    async fn poll(&mut self) -> Option<()> {
         let mask = RowKind::Frontend.mask() | RowKind::Backend.mask();
-        let statistics = self.ask(mask).await?;
-        self.activity.see(&statistics);
-        self.traffic.observe(&statistics, self.runs.0, self.runs.2);
-        self.looks = self.looks.wrapping_add(1);
-        let backends = || statistics.of(RowKind::Backend);
-        let (healthy, degraded): (Vec<_>, Vec<_>) = backends().partition(|row| self.is_whole(*row));
+        let statistics = self.fetch_stats(mask).await?;
+        self.activity.record_timings(&statistics);
+        self.traffic.observe(&statistics, self.running.0, self.running.2);
+        self.poll_count = self.poll_count.wrapping_add(1);
+        let backends = || statistics.rows_of_kind(RowKind::Backend);
+        let (healthy, degraded): (Vec<_>, Vec<_>) = backends().partition(|row| self.is_at_full_capacity(*row));
         for row in healthy {
-            let previous = self.seen.remove(row.proxy());
-            let snapshot = Seen {
-                figures: figures(row),
-                trouble: None,
-                all: previous.and_then(|previous| previous.all),
+            let previous = self.backends.remove(row.proxy());
+            let snapshot = BackendSnapshot {
+                fingerprint: backend_fingerprint(row),
+                failure: None,
+                full_count: previous.and_then(|previous| previous.full_count),
             };
-            self.seen.insert(row.proxy().to_owned(), snapshot);
+            self.backends.insert(row.proxy().to_owned(), snapshot);
         }
-        let is_refresh_due = degraded.len() <= MANY || self.looks.is_multiple_of(LOOKS_BETWEEN);
+        let is_refresh_due = degraded.len() <= MAX_PER_BACKEND_QUERIES || self.poll_count.is_multiple_of(POLLS_PER_FULL_REFRESH);
         let has_changed = |row: &Row<'_>| {
-            let snapshot = self.seen.get(row.proxy());
-            snapshot.is_none_or(|snapshot| snapshot.figures != figures(*row))
+            let snapshot = self.backends.get(row.proxy());
+            snapshot.is_none_or(|snapshot| snapshot.fingerprint != backend_fingerprint(*row))
         };
         let to_refresh = degraded.into_iter();
         let to_refresh: Vec<_> = to_refresh.filter(|row| is_refresh_due || has_changed(row)).collect();
-        let all_servers = match to_refresh.len() > MANY {
-            true => Some(self.ask(RowKind::Server.mask()).await?),
+        let all_servers = match to_refresh.len() > MAX_PER_BACKEND_QUERIES {
+            true => Some(self.fetch_stats(RowKind::Server.mask()).await?),
             false => None,
         };
         let mut pages = Vec::from_iter(all_servers);
         if pages.is_empty() {
             for row in &to_refresh {
-                pages.push(self.inspector.servers_of(row.number("iid")?).await.ok()??);
+                pages.push(self.inspector.server_stats(row.number("iid")?).await.ok()??);
             }
         }
-        let servers = by_backend(&pages);
+        let servers = group_by_backend(&pages);
         for row in to_refresh {
             let backend_servers = servers.get(row.proxy()).map_or(&[][..], Vec::as_slice);
-            self.see(row, backend_servers);
+            self.record_backend(row, backend_servers);
         }
         let existing: std::collections::BTreeSet<_> = backends().map(Row::proxy).collect();
-        self.seen.retain(|name, _| existing.contains(name.as_str()));
+        self.backends.retain(|name, _| existing.contains(name.as_str()));
         // A new process shows servers as UP until it has checked them, so start times are kept during fast polling.
-        if Instant::now() >= self.closely_until {
-            let snapshot = &self.seen;
-            let is_failing = |name: &str| snapshot.get(name).is_some_and(|snapshot| snapshot.trouble.is_some());
-            self.begun.keep(is_failing);
+        if Instant::now() >= self.fast_poll_until {
+            let snapshot = &self.backends;
+            let is_failing = |name: &str| snapshot.get(name).is_some_and(|snapshot| snapshot.failure.is_some());
+            self.failure_starts.retain(is_failing);
         }
         Some(())
     }
 
     /// Records the state of `backend` and its `servers`.
-    fn see(&mut self, backend: Row<'_>, servers: &[Row<'_>]) {
+    fn record_backend(&mut self, backend: Row<'_>, servers: &[Row<'_>]) {
         let needs_servers = self.inspector.needs_servers(backend.proxy());
         let now_ms = jiff::Timestamp::now().as_millisecond();
-        let mut trouble = trouble(backend, servers, needs_servers, now_ms);
+        let mut trouble = backend_failure(backend, servers, needs_servers, now_ms);
         if let Some(trouble) = &mut trouble {
-            self.begun.date(trouble);
+            self.failure_starts.record(trouble);
         }
-        let snapshot = Seen {
-            figures: figures(backend),
-            trouble,
-            all: all_serving(backend, servers),
+        let snapshot = BackendSnapshot {
+            fingerprint: backend_fingerprint(backend),
+            failure: trouble,
+            full_count: all_serving(backend, servers),
         };
-        self.seen.insert(backend.proxy().to_owned(), snapshot);
+        self.backends.insert(backend.proxy().to_owned(), snapshot);
     }
 
     /// Returns whether the expected number of servers is serving, so that server rows need not be fetched.
-    fn is_whole(&self, backend: Row<'_>) -> bool {
+    fn is_at_full_capacity(&self, backend: Row<'_>) -> bool {
         let expected = self.inspector.expected_servers(backend.proxy());
         let expected = expected.filter(|expected| *expected > 0).or_else(|| {
-            let snapshot = self.seen.get(backend.proxy())?;
-            snapshot.all.filter(|_| snapshot.trouble.is_none())
+            let snapshot = self.backends.get(backend.proxy())?;
+            snapshot.full_count.filter(|_| snapshot.failure.is_none())
         });
-        expected == Some(serving(backend))
+        expected == Some(serving_count(backend))
     }
 
     fn report(&self) {
         let mut worst: Vec<_> = self
-            .seen
+            .backends
             .values()
-            .filter_map(|snapshot| snapshot.trouble.clone())
+            .filter_map(|snapshot| snapshot.failure.clone())
             .collect();
         worst.sort_by_key(|failure| (!failure.is_down, failure.since_ms));
-        let more = worst.len().saturating_sub(REPORTED);
-        worst.truncate(REPORTED);
-        let backends = TroubledBackends {
+        let more = worst.len().saturating_sub(MAX_REPORTED_BACKENDS);
+        worst.truncate(MAX_REPORTED_BACKENDS);
+        let backends = DegradedBackends {
             worst,
             more: u32::try_from(more).unwrap_or(u32::MAX),
         };
-        self.cluster.report(|report| report.backends = backends);
+        self.cluster.update_report(|report| report.backends = backends);
     }
 }
 
 /// Returns the backend columns that change when a server changes state.
-fn figures(backend: Row<'_>) -> [String; 4] {
+fn backend_fingerprint(backend: Row<'_>) -> [String; 4] {
     ["status", "act", "bck", "chkdown"]
         .map(|name| backend.field(name).unwrap_or_default().to_owned())
 }
 
 /// Returns the number of servers that accept requests, including backups.
-fn serving(backend: Row<'_>) -> u64 {
+fn serving_count(backend: Row<'_>) -> u64 {
     let count = |name| backend.number(name).unwrap_or_default();
     count("act") + count("bck")
 }
 
 /// Groups server rows by backend in one pass, because an outage can affect thousands of backends.
-fn by_backend(pages: &[Statistics]) -> BTreeMap<&str, Vec<Row<'_>>> {
+fn group_by_backend(pages: &[Statistics]) -> BTreeMap<&str, Vec<Row<'_>>> {
     let mut servers = BTreeMap::<_, Vec<_>>::new();
-    for row in pages.iter().flat_map(|page| page.of(RowKind::Server)) {
+    for row in pages.iter().flat_map(|page| page.rows_of_kind(RowKind::Server)) {
         servers.entry(row.proxy()).or_default().push(row);
     }
     servers
@@ -225,8 +225,8 @@ fn by_backend(pages: &[Statistics]) -> BTreeMap<&str, Vec<Row<'_>>> {
 
 /// Returns the backend's server count if all of `servers` are serving.
 fn all_serving(backend: Row<'_>, servers: &[Row<'_>]) -> Option<u64> {
-    let is_all = servers.iter().all(|row| serves(ServerState::of(*row)));
-    is_all.then(|| serving(backend))
+    let is_all = servers.iter().all(|row| is_serving(ServerState::from_row(*row)));
+    is_all.then(|| serving_count(backend))
 }
 
 fn is_backup(server: Row<'_>) -> bool {
@@ -234,7 +234,7 @@ fn is_backup(server: Row<'_>) -> bool {
 }
 
 /// Returns whether a server accepts requests or awaits its first health check.
-fn serves(state: ServerState) -> bool {
+fn is_serving(state: ServerState) -> bool {
     use ServerState::{GoingDown, Unchecked, Untested, Up};
     matches!(state, Up | GoingDown | Unchecked | Untested)
 }
@@ -245,15 +245,15 @@ fn is_down(state: ServerState) -> bool {
 }
 
 /// Returns the failure of `backend`, or `None` if it is healthy.
-fn trouble(
+fn backend_failure(
     backend: Row<'_>,
     servers: &[Row<'_>],
     needs_servers: bool,
     now_ms: i64,
-) -> Option<BackendTrouble> {
-    let servers = servers.iter().map(|row| (*row, ServerState::of(*row)));
+) -> Option<DegradedBackend> {
+    let servers = servers.iter().map(|row| (*row, ServerState::from_row(*row)));
     let servers: Vec<_> = servers.collect();
-    let serving = servers.iter().filter(|(_, state)| serves(*state)).count();
+    let serving = servers.iter().filter(|(_, state)| is_serving(*state)).count();
     let down: Vec<_> = servers
         .iter()
         .filter(|(_, state)| is_down(*state))
@@ -266,10 +266,10 @@ fn trouble(
         let tier = servers
             .iter()
             .filter(move |(row, _)| is_backup(*row) == backups);
-        tier.filter(|(_, state)| serves(*state) || is_down(*state))
+        tier.filter(|(_, state)| is_serving(*state) || is_down(*state))
     };
-    let is_active_up = enabled_servers(false).any(|(_, state)| serves(*state));
-    let up = enabled_servers(!is_active_up).filter(|(_, state)| serves(*state));
+    let is_active_up = enabled_servers(false).any(|(_, state)| is_serving(*state));
+    let up = enabled_servers(!is_active_up).filter(|(_, state)| is_serving(*state));
     let seconds = |row: Row<'_>| row.number("lastchg").unwrap_or_default();
     let since = match serving {
         0 => seconds(backend),
@@ -282,19 +282,19 @@ fn trouble(
     let since_ms = i64::try_from(since)
         .unwrap_or_default()
         .saturating_mul(1_000);
-    Some(BackendTrouble {
+    Some(DegradedBackend {
         backend: backend.proxy().to_owned(),
         is_down: serving == 0,
-        up: count(up.count()),
-        wanted: count(enabled_servers(false).count()),
+        up: saturating_u32(up.count()),
+        wanted: saturating_u32(enabled_servers(false).count()),
         cause: match down.first() {
-            Some((row, _)) => check_words(*row),
+            Some((row, _)) => last_check_result(*row),
             None if is_empty => NO_SERVERS.to_owned(),
             None => String::new(),
         },
         down: down
             .iter()
-            .take(BackendTrouble::NAMED)
+            .take(DegradedBackend::MAX_LISTED_SERVERS)
             .map(|(row, _)| row.service().to_owned())
             .collect(),
         since_ms: now_ms.saturating_sub(since_ms),
@@ -302,45 +302,45 @@ fn trouble(
 }
 
 /// Formats a server's last check result, such as `Layer4 connection problem: Connection refused`.
-fn check_words(server: Row<'_>) -> String {
+fn last_check_result(server: Row<'_>) -> String {
     let parts = [server.field("check_desc"), server.field("last_chk")];
     let parts = parts.into_iter().flatten().collect::<Vec<_>>().join(": ");
-    parts.chars().take(MAX_CAUSE).collect()
+    parts.chars().take(MAX_CAUSE_CHARS).collect()
 }
 
-fn count(count: usize) -> u32 {
+fn saturating_u32(count: usize) -> u32 {
     u32::try_from(count).unwrap_or(u32::MAX)
 }
 
-impl Reconcile for HealthLoop {
+impl Reconcile for BackendMonitor {
     const NAME: &'static str = "health";
 
     async fn changed(&mut self) {
-        let known = self.runs;
-        watch_for(&mut self.view, |view| runs(view) != known).await;
+        let known = self.running;
+        watch_for(&mut self.view, |view| running_state(view) != known).await;
         // Limits the poll rate during a burst of changes.
-        tokio::time::sleep_until(self.last_look + CLOSE_INTERVAL).await;
+        tokio::time::sleep_until(self.last_poll + FAST_POLL_INTERVAL).await;
     }
 
     async fn reconcile(&mut self, _: Activation) -> Outcome {
-        let running = runs(&self.view.borrow_and_update());
-        if running != self.runs {
-            self.runs = running;
+        let running = running_state(&self.view.borrow_and_update());
+        if running != self.running {
+            self.running = running;
             // The snapshots describe the previous configuration or process.
-            self.seen.clear();
-            self.closely_until = Instant::now() + CLOSELY;
+            self.backends.clear();
+            self.fast_poll_until = Instant::now() + FAST_POLL_DURATION;
         }
-        self.last_look = Instant::now();
-        let has_responded = self.look().await.is_some();
+        self.last_poll = Instant::now();
+        let has_responded = self.poll().await.is_some();
         if !has_responded {
             // Backend states are unknown, so none are reported. The data plane reports that HAProxy is unresponsive.
-            self.seen.clear();
+            self.backends.clear();
         }
         self.report();
         let is_sampled = has_responded && self.traffic.is_analysing();
-        if Instant::now() < self.closely_until || is_sampled {
-            return Outcome::later(
-                CLOSE_INTERVAL,
+        if Instant::now() < self.fast_poll_until || is_sampled {
+            return Outcome::defer(
+                FAST_POLL_INTERVAL,
                 "monitoring health checks after a configuration change",
             );
         }
@@ -368,13 +368,13 @@ mod tests {
         none,BACKEND,UP,0,0,0,0,7,,,7,1,\n";
 
     fn servers<'p>(page: &'p Statistics, name: &str) -> Vec<Row<'p>> {
-        let mut all = by_backend(std::slice::from_ref(page));
+        let mut all = group_by_backend(std::slice::from_ref(page));
         all.remove(name).unwrap_or_default()
     }
 
-    fn of(name: &str) -> Option<BackendTrouble> {
+    fn failure_of(name: &str) -> Option<DegradedBackend> {
         let page = Statistics::parse(PAGE).unwrap();
-        trouble(
+        backend_failure(
             page.backend(name).unwrap(),
             &servers(&page, name),
             false,
@@ -384,14 +384,14 @@ mod tests {
 
     #[test]
     fn failure_start_time_survives_reload() {
-        let mut starts = Begun::default();
+        let mut starts = FailureStarts::default();
         let mut record = |name: &str, down: &[&str], since_ms| {
-            let mut failure = BackendTrouble {
+            let mut failure = DegradedBackend {
                 down: down.iter().map(ToString::to_string).collect(),
                 since_ms,
-                ..of(name).unwrap()
+                ..failure_of(name).unwrap()
             };
-            starts.date(&mut failure);
+            starts.record(&mut failure);
             failure.since_ms
         };
         assert_eq!(record("site", &["s1"], 5_000), 5_000);
@@ -399,7 +399,7 @@ mod tests {
         assert_eq!(record("site", &["s4"], 9_500), 9_500, "another server");
         assert_eq!(record("dead", &["s1"], 7_000), 7_000);
         assert_eq!(record("dead", &["s2"], 9_000), 7_000, "the backend is still down");
-        starts.keep(|name| name == "dead");
+        starts.retain(|name| name == "dead");
         assert_eq!(starts.0.len(), 1);
     }
 
@@ -421,23 +421,23 @@ mod tests {
     #[test]
     fn empty_backend_is_down() {
         let page = Statistics::parse(PAGE).unwrap();
-        let failure = trouble(page.backend("none").unwrap(), &[], true, 100_000).unwrap();
+        let failure = backend_failure(page.backend("none").unwrap(), &[], true, 100_000).unwrap();
         assert_eq!((failure.is_down, failure.up, failure.wanted), (true, 0, 0));
         assert_eq!(failure.cause, NO_SERVERS);
     }
 
     #[test]
     fn down_servers_are_reported() {
-        let site = of("site").unwrap();
+        let site = failure_of("site").unwrap();
         assert_eq!((site.is_down, site.up, site.wanted), (false, 1, 2));
         assert_eq!(site.down, ["s1"]);
         assert_eq!(site.cause, "Layer4 connection problem: Connection refused");
         assert_eq!(site.since_ms, 91_000);
-        let dead = of("dead").unwrap();
+        let dead = failure_of("dead").unwrap();
         assert_eq!((dead.is_down, dead.up, dead.wanted), (true, 0, 1));
         assert_eq!(dead.since_ms, 88_000);
-        let spare = of("spare").unwrap();
+        let spare = failure_of("spare").unwrap();
         assert_eq!((spare.is_down, spare.up), (false, 1));
-        assert_eq!((of("well"), of("none")), (None, None));
+        assert_eq!((failure_of("well"), failure_of("none")), (None, None));
     }
 }

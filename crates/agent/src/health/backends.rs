@@ -3,25 +3,25 @@
 use std::collections::BTreeMap;
 
 use hafleet_cluster::Member;
-use hafleet_model::report::{BackendTrouble, DataPlaneHealth};
+use hafleet_model::report::{DegradedBackend, DataPlaneHealth};
 use hafleet_query::{Level, Problem};
 
-use super::problems::{Scene, at, ids, named, problem, span};
+use super::problems::{HealthSnapshot, timestamp_from_ms, node_ids, format_names, problem, format_duration_ms};
 
 /// A failure that starts within this time after a spec change is attributed to that change.
-pub(super) const SOON_MS: i64 = 120_000;
+pub(super) const ATTRIBUTION_WINDOW_MS: i64 = 120_000;
 
 /// The failures that load balancers report for one backend.
 struct BackendState<'a> {
     name: &'a str,
     /// The number of load balancers whose HAProxy is up.
-    all: usize,
-    told: Vec<(&'a Member, &'a BackendTrouble)>,
+    balancer_count: usize,
+    reports: Vec<(&'a Member, &'a DegradedBackend)>,
 }
 
-pub(super) fn judge(snapshot: &Scene<'_>) -> Vec<Problem> {
+pub(super) fn detect_problems(snapshot: &HealthSnapshot<'_>) -> Vec<Problem> {
     let balancers = || {
-        let up = snapshot.balancers();
+        let up = snapshot.live_balancers();
         up.filter(|member| member.report.data_plane.health == DataPlaneHealth::Up)
     };
     let balancer_count = balancers().count();
@@ -34,34 +34,34 @@ pub(super) fn judge(snapshot: &Scene<'_>) -> Vec<Problem> {
     }
     let states = backends
         .into_iter()
-        .map(|(name, reports)| BackendState { name, all: balancer_count, told: reports });
-    states.map(|state| state.judge(snapshot)).collect()
+        .map(|(name, reports)| BackendState { name, balancer_count, reports });
+    states.map(|state| state.to_problem(snapshot)).collect()
 }
 
 impl BackendState<'_> {
-    fn judge(&self, snapshot: &Scene<'_>) -> Problem {
+    fn to_problem(&self, snapshot: &HealthSnapshot<'_>) -> Problem {
         let down: Vec<_> = self
-            .told
+            .reports
             .iter()
             .filter(|(_, failure)| failure.is_down)
             .collect();
         let name = self.name;
-        let is_everywhere = self.told.len() == self.all;
+        let is_everywhere = self.reports.len() == self.balancer_count;
         if !down.is_empty() {
             let nodes: Vec<_> = down.iter().map(|(member, _)| *member).collect();
-            let (id, location) = match down.len() == self.all {
+            let (id, location) = match down.len() == self.balancer_count {
                 true => ("backend-down", "any load balancer".to_owned()),
-                false => ("backend-down-on-some", named(&ids(&nodes))),
+                false => ("backend-down-on-some", format_names(&node_ids(&nodes))),
             };
             let sentence = format!("{name} has no server up on {location}");
-            let next = match (self.all, nodes.first()) {
+            let next = match (self.balancer_count, nodes.first()) {
                 (2.., Some(node)) if down.len() == 1 => {
                     format!("hafleet node drain {}", node.report.id)
                 }
                 _ => format!("hafleet server list {name}"),
             };
             let base = Problem {
-                nodes: ids(&nodes),
+                nodes: node_ids(&nodes),
                 next,
                 ..problem(id, Level::Critical, sentence)
             };
@@ -71,28 +71,28 @@ impl BackendState<'_> {
                 &down.iter().map(|(_, failure)| *failure).collect::<Vec<_>>(),
             );
         }
-        let nodes: Vec<_> = self.told.iter().map(|(member, _)| *member).collect();
-        let failures = || self.told.iter().map(|(_, failure)| *failure);
+        let nodes: Vec<_> = self.reports.iter().map(|(member, _)| *member).collect();
+        let failures = || self.reports.iter().map(|(_, failure)| *failure);
         let servers = self
-            .told
+            .reports
             .first()
-            .map(|(_, failure)| named(&failure.down))
+            .map(|(_, failure)| format_names(&failure.down))
             .unwrap_or_default();
-        let is_minority = self.told.len() * 2 <= self.all && self.all > 1;
+        let is_minority = self.reports.len() * 2 <= self.balancer_count && self.balancer_count > 1;
         let (id, location) = match (is_everywhere, is_minority) {
             (true, _) => ("server-down", "all load balancers".to_owned()),
-            (false, true) => ("lb-differs", format!("{} only", named(&ids(&nodes)))),
-            (false, false) => ("server-down", named(&ids(&nodes))),
+            (false, true) => ("lb-differs", format!("{} only", format_names(&node_ids(&nodes)))),
+            (false, false) => ("server-down", format_names(&node_ids(&nodes))),
         };
         let worst = failures().map(|failure| (failure.up, failure.wanted)).min();
         let (up, expected) = worst.unwrap_or_default();
-        let verb = match self.told.first().map(|(_, failure)| failure.down.len()) {
+        let verb = match self.reports.first().map(|(_, failure)| failure.down.len()) {
             Some(2..) => "are",
             _ => "is",
         };
         let sentence = format!("{servers} of {name} {verb} DOWN on {location} ({up} of {expected} up)");
         let base = Problem {
-            nodes: ids(&nodes),
+            nodes: node_ids(&nodes),
             next: format!("hafleet server list {name}"),
             ..problem(id, Level::Warning, sentence)
         };
@@ -102,26 +102,26 @@ impl BackendState<'_> {
     /// Adds the health check result, the start time and any spec change that preceded the failure.
     fn with_cause(
         &self,
-        snapshot: &Scene<'_>,
+        snapshot: &HealthSnapshot<'_>,
         base: Problem,
-        failures: &[&BackendTrouble],
+        failures: &[&DegradedBackend],
     ) -> Problem {
         let since_ms = failures.iter().map(|failure| failure.since_ms).min();
         let worst = failures.iter().find(|failure| !failure.cause.is_empty());
         let mut cause = match worst {
             Some(failure) if failure.down.is_empty() => failure.cause.clone(),
-            Some(failure) => format!("{}: {}", named(&failure.down), failure.cause),
+            Some(failure) => format!("{}: {}", format_names(&failure.down), failure.cause),
             None => "All of its servers are in maintenance or draining".to_owned(),
         };
         let mut next = base.next.clone();
         let change = since_ms.and_then(|since| {
-            let spec = (snapshot.changed)(self.name, since)?;
+            let spec = (snapshot.find_change)(self.name, since)?;
             Some((since.saturating_sub(spec.written_at_ms), spec))
         });
-        if let Some((delay_ms, spec)) = change.filter(|(delay_ms, _)| *delay_ms < SOON_MS) {
+        if let Some((delay_ms, spec)) = change.filter(|(delay_ms, _)| *delay_ms < ATTRIBUTION_WINDOW_MS) {
             cause = format!(
                 "{cause}. Started {} after spec {}",
-                span(delay_ms),
+                format_duration_ms(delay_ms),
                 spec.stamp.revision
             );
             if let Some(parent) = spec.parent.filter(|_| base.level == Level::Critical) {
@@ -130,7 +130,7 @@ impl BackendState<'_> {
         }
         Problem {
             subject: self.name.to_owned(),
-            since: since_ms.and_then(at),
+            since: since_ms.and_then(timestamp_from_ms),
             cause,
             next,
             ..base

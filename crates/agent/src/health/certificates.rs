@@ -3,29 +3,29 @@
 use std::collections::BTreeMap;
 
 use hafleet_identity::Principal;
-use hafleet_model::ending::{SOON_FOR_PEOPLE, near_end};
+use hafleet_model::expiry::{MAX_USER_EXPIRY_WARNING, expiry_warning_period};
 use hafleet_query::{Level, Problem};
 use jiff::Timestamp;
 
-use super::problems::{HOUR_MS, Scene, at, named, problem, short, span};
+use super::problems::{HOUR_MS, HealthSnapshot, timestamp_from_ms, format_names, problem, truncate_text, format_duration_ms};
 
 /// How long before a node certificate expires a missing intermediate CA is reported.
-const LONG_BEFORE_MS: i64 = 90 * 24 * HOUR_MS;
+const MISSING_CA_NOTICE_MS: i64 = 90 * 24 * HOUR_MS;
 
-impl Scene<'_> {
-    pub(super) fn certificates(&self) -> Vec<Problem> {
-        let mut problems = self.served();
-        problems.extend(self.of_agents());
-        problems.extend(self.without_issuer());
-        problems.extend(self.callers());
+impl HealthSnapshot<'_> {
+    pub(super) fn certificate_problems(&self) -> Vec<Problem> {
+        let mut problems = self.served_certificate_problems();
+        problems.extend(self.node_certificate_problems());
+        problems.extend(self.missing_ca_problem());
+        problems.extend(self.caller_certificate_problem());
         problems
     }
 
     /// Reports expiring TLS certificates and uncovered host names. Identical reports from several nodes are merged.
-    fn served(&self) -> Vec<Problem> {
+    fn served_certificate_problems(&self) -> Vec<Problem> {
         let mut expiring: BTreeMap<_, Vec<String>> = BTreeMap::new();
         let mut uncovered: BTreeMap<_, Vec<String>> = BTreeMap::new();
-        for member in self.balancers() {
+        for member in self.live_balancers() {
             let served = &member.report.served;
             for certificate in &served.ending {
                 let management = (certificate.is_fleets, certificate.is_renewed);
@@ -38,18 +38,18 @@ impl Scene<'_> {
             }
         }
         let expiring = expiring.into_iter().map(|((name, management, expiry_ms), nodes)| {
-            let display_name = short(name);
+            let display_name = truncate_text(name);
             let (level, sentence, cause) = match expiry_ms <= self.now_ms {
                 true => (
                     Level::Critical,
                     format!("Serving an expired certificate: {display_name}"),
-                    format!("Browsers reject it. Served by {}", named(&nodes)),
+                    format!("Browsers reject it. Served by {}", format_names(&nodes)),
                 ),
                 false => (
                     Level::Warning,
                     format!(
                         "Certificate {display_name} expires in {}",
-                        span(expiry_ms - self.now_ms)
+                        format_duration_ms(expiry_ms - self.now_ms)
                     ),
                     match management {
                         (_, true) => "Automatic renewal has not succeeded; clients will reject the certificate after it expires",
@@ -60,7 +60,7 @@ impl Scene<'_> {
             };
             Problem {
                 subject: display_name.clone(),
-                since: at(expiry_ms).filter(|_| level == Level::Critical),
+                since: timestamp_from_ms(expiry_ms).filter(|_| level == Level::Critical),
                 cause,
                 next: match management {
                     (_, true) => "hafleet certificate list".to_owned(),
@@ -84,13 +84,13 @@ impl Scene<'_> {
                 ..problem(
                     "certificate-without-name",
                     Level::Warning,
-                    format!("{frontend} has no certificate for {}", named(hosts)),
+                    format!("{frontend} has no certificate for {}", format_names(hosts)),
                 )
             });
         expiring.chain(uncovered).collect()
     }
 
-    fn of_agents(&self) -> Vec<Problem> {
+    fn node_certificate_problems(&self) -> Vec<Problem> {
         let mut problems = Vec::new();
         for member in self.live() {
             let id = &member.report.id;
@@ -98,19 +98,19 @@ impl Scene<'_> {
                 continue;
             };
             let remaining_ms = certificate.not_after_ms.saturating_sub(self.now_ms);
-            let sentence = match (&certificate.error, certificate.is_ending(self.now_ms)) {
+            let sentence = match (&certificate.error, certificate.is_expiring(self.now_ms)) {
                 (Some(_), _) => format!("The node certificate of {id} has an error"),
-                (None, true) => format!("The node certificate of {id} expires in {}", span(remaining_ms)),
+                (None, true) => format!("The node certificate of {id} expires in {}", format_duration_ms(remaining_ms)),
                 (None, false) => continue,
             };
             let cause = certificate.error.as_deref().map_or_else(
                 || format!("{id} will then drop out of the fleet; its HAProxy will keep serving"),
-                short,
+                truncate_text,
             );
             problems.push(Problem {
                 nodes: vec![id.to_string()],
                 cause,
-                next: match self.has_issuer {
+                next: match self.has_intermediate_ca {
                     true => {
                         format!("hafleet node token {id}, then `hafleet init --join HOST` on {id}")
                     }
@@ -123,16 +123,16 @@ impl Scene<'_> {
     }
 
     /// Gives early notice that node certificates will not be renewed because the fleet has no intermediate CA.
-    fn without_issuer(&self) -> Option<Problem> {
+    fn missing_ca_problem(&self) -> Option<Problem> {
         let members = self.live();
         let remaining = members.filter_map(|member| {
             let certificate = member.report.certificate.as_ref()?;
             let remaining_ms = certificate.not_after_ms.saturating_sub(self.now_ms);
-            (!certificate.is_ending(self.now_ms)).then_some(remaining_ms)
+            (!certificate.is_expiring(self.now_ms)).then_some(remaining_ms)
         });
-        let remaining_ms = remaining.min().filter(|remaining_ms| *remaining_ms < LONG_BEFORE_MS)?;
-        (!self.has_issuer).then(|| Problem {
-            cause: format!("The first certificate expires in {}; its node will then drop out of the fleet", span(remaining_ms)),
+        let remaining_ms = remaining.min().filter(|remaining_ms| *remaining_ms < MISSING_CA_NOTICE_MS)?;
+        (!self.has_intermediate_ca).then(|| Problem {
+            cause: format!("The first certificate expires in {}; its node will then drop out of the fleet", format_duration_ms(remaining_ms)),
             next: "hafleet pki intermediate --authority DIR, once all agents are upgraded".to_owned(),
             ..problem(
                 "no-issuer",
@@ -143,24 +143,24 @@ impl Scene<'_> {
     }
 
     /// Warns the caller, and no other user, that the caller's certificate expires soon.
-    fn callers(&self) -> Option<Problem> {
+    fn caller_certificate_problem(&self) -> Option<Problem> {
         // The expiry of a temporary certificate is intended.
         let caller = self.caller.filter(|caller| !caller.is_temporary)?;
-        let Principal::Person { name, role } = &caller.identity.as_ref()?.principal else {
+        let Principal::User { name, role } = &caller.identity.as_ref()?.principal else {
             return None;
         };
         let now = Timestamp::from_millisecond(self.now_ms).ok()?;
         let remaining = caller.not_after.duration_since(now);
-        let expires_soon = caller.not_after <= now + near_end(caller.lifetime(), SOON_FOR_PEOPLE);
+        let expires_soon = caller.not_after <= now + expiry_warning_period(caller.lifetime(), MAX_USER_EXPIRY_WARNING);
         expires_soon.then(|| Problem {
             cause: format!("Agents will then reject requests from {name}"),
             next: format!("hafleet pki issue --person {name} --role {role} --out DIR"),
             ..problem(
-                Problem::OF_CALLER,
+                Problem::CALLER_CERTIFICATE_ID,
                 Level::Warning,
                 format!(
                     "Your certificate expires in {}",
-                    span(i64::try_from(remaining.as_millis()).unwrap_or(i64::MAX))
+                    format_duration_ms(i64::try_from(remaining.as_millis()).unwrap_or(i64::MAX))
                 ),
             )
         })

@@ -4,30 +4,30 @@ use std::collections::VecDeque;
 use std::sync::Arc;
 
 use hafleet_cluster::Cluster;
-use hafleet_haproxy::text::about;
+use hafleet_haproxy::text::words_affecting_proxy;
 use hafleet_model::spec::LoadBalancer;
-use hafleet_model::{Document, DocumentKind, Header, Spec, Stamp};
+use hafleet_model::{Document, DocumentKind, Header, Spec, RevisionId};
 use hafleet_state::SpecCache;
 use parking_lot::Mutex;
 
-use super::backends::SOON_MS;
+use super::backends::ATTRIBUTION_WINDOW_MS;
 
 /// The allowed clock skew: a change may appear to be this much later than the failure that it caused.
-const CLOCKS_MS: i64 = 1_000;
-const MOST: usize = 8;
+const MAX_CLOCK_SKEW_MS: i64 = 1_000;
+const MAX_REVISIONS_SEARCHED: usize = 8;
 /// Results are cached because every status request repeats the same searches.
-const REMEMBERED: usize = 32;
+const CACHE_CAPACITY: usize = 32;
 
 /// The latest spec, the backend name and the start time of the failure.
-type Question = (Stamp, String, i64);
-type Answered = (Question, Option<Header>);
+type CacheKey = (RevisionId, String, i64);
+type CacheEntry = (CacheKey, Option<Header>);
 
 /// Searches the spec history. Clones share the cache.
 #[derive(Clone)]
 pub(crate) struct ChangeHistory {
     cluster: Cluster,
     specs: SpecCache,
-    answers: Arc<Mutex<VecDeque<Answered>>>,
+    cache: Arc<Mutex<VecDeque<CacheEntry>>>,
 }
 
 impl ChangeHistory {
@@ -35,38 +35,38 @@ impl ChangeHistory {
         Self {
             cluster,
             specs,
-            answers: Arc::default(),
+            cache: Arc::default(),
         }
     }
 
     /// Returns the latest spec that changed `backend`, or shared settings, shortly before the Unix time `since_ms`.
     /// Returns `None` if there is no such spec or the history is unavailable.
-    pub(crate) fn before(&self, backend: &str, since_ms: i64) -> Option<Header> {
+    pub(crate) fn change_before(&self, backend: &str, since_ms: i64) -> Option<Header> {
         let newest = self.specs.document()?;
-        let key = (newest.stamp(), backend.to_owned(), since_ms);
-        let mut cache = self.answers.lock();
+        let key = (newest.revision_id(), backend.to_owned(), since_ms);
+        let mut cache = self.cache.lock();
         if let Some((_, cached)) = cache.iter().find(|(cached, _)| *cached == key) {
             return cached.clone();
         }
         let change = self.find(newest, backend, since_ms);
         cache.push_front((key, change.clone()));
-        cache.truncate(REMEMBERED);
+        cache.truncate(CACHE_CAPACITY);
         change
     }
 
     fn find(&self, newest: Arc<Document>, backend: &str, since_ms: i64) -> Option<Header> {
         let mut document = newest;
-        for _ in 0..MOST {
+        for _ in 0..MAX_REVISIONS_SEARCHED {
             let header = document.header().clone();
             let delay_ms = since_ms.saturating_sub(header.written_at_ms);
-            if delay_ms >= SOON_MS {
+            if delay_ms >= ATTRIBUTION_WINDOW_MS {
                 return None;
             }
             // The first revision has no parent and does not count as a change.
             let parent = header.parent?.revision;
             let parent = self.cluster.revision(DocumentKind::Spec, parent);
             let parent = Arc::new(parent.ok()??);
-            let is_before = delay_ms >= -CLOCKS_MS;
+            let is_before = delay_ms >= -MAX_CLOCK_SKEW_MS;
             if is_before && self.has_changed(backend, &parent, &document) {
                 return Some(header);
             }
@@ -94,7 +94,7 @@ fn has_changed(backend: &str, before: &Spec, after: &Spec) -> bool {
     };
     let owns_backend = |entry: &&LoadBalancer| {
         let mut listeners = entry.listeners.iter();
-        listeners.any(|listener| entry.backend(listener.port) == backend)
+        listeners.any(|listener| entry.backend_name(listener.port) == backend)
     };
     let balancer = |spec: &Spec| spec.load_balancers.iter().find(owns_backend).cloned();
     let shared = |spec: &Spec| {
@@ -103,7 +103,7 @@ fn has_changed(backend: &str, before: &Spec, after: &Spec) -> bool {
     };
     let is_same_text = |before: &Option<String>, after: &Option<String>| {
         let about = |text: &'_ Option<String>| {
-            let tokens = text.as_deref().map(|text| about(text, backend));
+            let tokens = text.as_deref().map(|text| words_affecting_proxy(text, backend));
             tokens.unwrap_or_default().join(" ")
         };
         before == after || about(before) == about(after)

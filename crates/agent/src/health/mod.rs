@@ -4,12 +4,12 @@
 //! Any agent can then derive [`problems`] from the reports of all nodes without contacting them.
 
 pub(crate) mod activity;
-mod addresses;
+mod vips;
 pub(crate) mod backend_monitor;
 mod backends;
 mod certificates;
 pub(crate) mod change_history;
-mod machines;
+mod conditions;
 mod overrides;
 mod problems;
 mod processes;
@@ -17,6 +17,6 @@ pub(crate) mod route_monitor;
 pub(crate) mod status;
 pub(crate) mod traffic;
 
-pub(crate) use machines::machines;
-pub(crate) use problems::{Scene, judge};
-pub(crate) use processes::outdated;
+pub(crate) use conditions::condition_problems;
+pub(crate) use problems::{HealthSnapshot, detect_problems};
+pub(crate) use processes::outdated_haproxy_problem;

@@ -6,35 +6,35 @@ use hafleet_model::NodeId;
 use hafleet_model::overrides::{AdminState, Provenance};
 use hafleet_query::{Level, Problem};
 
-use super::problems::{HOUR_MS, Scene, at, named, problem, short, span};
+use super::problems::{HOUR_MS, HealthSnapshot, timestamp_from_ms, format_names, problem, truncate_text, format_duration_ms};
 
 /// The age at which an override without an expiry is assumed to be forgotten.
-pub(super) const FORGOTTEN_MS: i64 = 24 * HOUR_MS;
+pub(super) const STALE_OVERRIDE_MS: i64 = 24 * HOUR_MS;
 /// How long before its expiry a drain is reported, if its total duration is at least an hour.
-const ENDING_MS: i64 = 15 * 60_000;
+const DRAIN_EXPIRY_NOTICE_MS: i64 = 15 * 60_000;
 
-fn by(provenance: &Provenance) -> String {
+fn format_provenance(provenance: &Provenance) -> String {
     match provenance.comment.as_str() {
         "" => format!("By {}", provenance.author),
-        comment => format!("By {}: {}", provenance.author, short(comment)),
+        comment => format!("By {}: {}", provenance.author, truncate_text(comment)),
     }
 }
 
-impl Scene<'_> {
-    pub(super) fn by_hand(&self) -> Vec<Problem> {
+impl HealthSnapshot<'_> {
+    pub(super) fn override_problems(&self) -> Vec<Problem> {
         let nodes = self.overrides.nodes.iter();
-        let nodes = nodes.filter_map(|(id, drain)| self.drain(id, &drain.provenance));
-        let rollout = self.rollout();
+        let nodes = nodes.filter_map(|(id, drain)| self.drain_problem(id, &drain.provenance));
+        let rollout = self.rollout_problem();
         nodes
-            .chain(self.forgotten_servers())
+            .chain(self.stale_server_overrides())
             .chain(rollout)
-            .chain(self.taken_back())
+            .chain(self.rollback_problem())
             .collect()
     }
 
     /// Reports a rollout in progress. It becomes a warning once it has been paused for an hour.
-    fn rollout(&self) -> Option<Problem> {
-        let rollout = self.overrides.rollout_beside(self.spec?.stamp.digest)?;
+    fn rollout_problem(&self) -> Option<Problem> {
+        let rollout = self.overrides.rollout_for(self.spec?.stamp.digest)?;
         let provenance = &rollout.provenance;
         if rollout.nodes.is_empty() {
             return None;
@@ -48,41 +48,41 @@ impl Scene<'_> {
         if let Some((paused_ms, since_ms, reason)) = paused.filter(|(paused_ms, ..)| *paused_ms > HOUR_MS) {
             let sentence = format!(
                 "The rollout on {} has been paused for {} and needs manual action",
-                named(&nodes),
-                span(paused_ms)
+                format_names(&nodes),
+                format_duration_ms(paused_ms)
             );
             return Some(Problem {
                 nodes,
-                since: at(since_ms),
-                cause: short(reason),
+                since: timestamp_from_ms(since_ms),
+                cause: truncate_text(reason),
                 next: "hafleet rollout".to_owned(),
                 ..problem("rollout-waits", Level::Warning, sentence)
             });
         }
         let verb = if nodes.len() == 1 { "runs" } else { "run" };
         let remaining_ms = provenance.until_ms?.saturating_sub(self.now_ms);
-        let names = named(&nodes);
+        let names = format_names(&nodes);
         let sentence = match &rollout.plan {
             Some(plan) => format!(
                 "{names} {verb} a canary spec: wave {} of {}",
                 plan.wave + 1,
                 plan.rules.waves.len()
             ),
-            None => format!("{names} {verb} a canary spec, which expires in {}", span(remaining_ms)),
+            None => format!("{names} {verb} a canary spec, which expires in {}", format_duration_ms(remaining_ms)),
         };
         Some(Problem {
             nodes,
-            since: at(provenance.since_ms),
-            cause: by(provenance),
+            since: timestamp_from_ms(provenance.since_ms),
+            cause: format_provenance(provenance),
             next: "hafleet rollout".to_owned(),
             ..problem("rollout", Level::Information, sentence)
         })
     }
 
     /// Reports an automatic rollback for a day, or until the next spec or rollout.
-    fn taken_back(&self) -> Option<Problem> {
+    fn rollback_problem(&self) -> Option<Problem> {
         let rollback = self.overrides.tried.as_ref().filter(|rollback| rollback.does_harm)?;
-        let is_old = self.now_ms.saturating_sub(rollback.at_ms) > FORGOTTEN_MS;
+        let is_old = self.now_ms.saturating_sub(rollback.at_ms) > STALE_OVERRIDE_MS;
         let is_superseded =
             self.spec?.written_at_ms > rollback.at_ms || self.overrides.rollout.is_some();
         if is_old || is_superseded {
@@ -92,25 +92,25 @@ impl Scene<'_> {
         let sentence = format!(
             "The canary spec by {} on {} was rolled back",
             rollback.provenance.author,
-            named(&nodes)
+            format_names(&nodes)
         );
         Some(Problem {
             nodes,
-            since: at(rollback.at_ms),
-            cause: short(&rollback.reason),
+            since: timestamp_from_ms(rollback.at_ms),
+            cause: truncate_text(&rollback.reason),
             next: "hafleet rollout".to_owned(),
             ..problem("rollout-taken-back", Level::Warning, sentence)
         })
     }
 
     /// Reports, per backend, the servers that have been manually out of service for over a day with no expiry.
-    fn forgotten_servers(&self) -> Vec<Problem> {
+    fn stale_server_overrides(&self) -> Vec<Problem> {
         let mut backends: BTreeMap<&str, Vec<(&str, &Provenance)>> = BTreeMap::new();
         for (path, server) in &self.overrides.servers {
             let provenance = &server.provenance;
             let age = self.now_ms.saturating_sub(provenance.since_ms);
             let is_out = matches!(server.state, Some(AdminState::Drain | AdminState::Maint));
-            if is_out && provenance.until_ms.is_none() && age > FORGOTTEN_MS {
+            if is_out && provenance.until_ms.is_none() && age > STALE_OVERRIDE_MS {
                 let servers = backends.entry(&path.backend).or_default();
                 servers.push((&path.server, provenance));
             }
@@ -122,15 +122,15 @@ impl Scene<'_> {
                 [name] => ("has", format!("hafleet server ready {backend}/{name}")),
                 _ => ("have", "hafleet overrides list".to_owned()),
             };
-            let age = span(self.now_ms.saturating_sub(oldest.since_ms));
+            let age = format_duration_ms(self.now_ms.saturating_sub(oldest.since_ms));
             let sentence = format!(
                 "{} of {backend} {verb} been out of service for {age}, with no expiry",
-                named(&names)
+                format_names(&names)
             );
             Some(Problem {
                 subject: backend.to_owned(),
-                since: at(oldest.since_ms),
-                cause: by(oldest),
+                since: timestamp_from_ms(oldest.since_ms),
+                cause: format_provenance(oldest),
                 next,
                 ..problem("server-forgotten", Level::Warning, sentence)
             })
@@ -138,20 +138,20 @@ impl Scene<'_> {
         problems.collect()
     }
 
-    fn drain(&self, node: &NodeId, drain: &Provenance) -> Option<Problem> {
+    fn drain_problem(&self, node: &NodeId, drain: &Provenance) -> Option<Problem> {
         let age = self.now_ms.saturating_sub(drain.since_ms);
         let (id, level, sentence, next) = match drain.until_ms {
-            None if age > FORGOTTEN_MS => (
+            None if age > STALE_OVERRIDE_MS => (
                 "drain-forgotten",
                 Level::Warning,
-                format!("{node} has been drained for {}, with no expiry", span(age)),
+                format!("{node} has been drained for {}, with no expiry", format_duration_ms(age)),
                 format!("hafleet node undrain {node}"),
             ),
             Some(until)
-                if until.saturating_sub(self.now_ms) < ENDING_MS
+                if until.saturating_sub(self.now_ms) < DRAIN_EXPIRY_NOTICE_MS
                     && until.saturating_sub(drain.since_ms) >= HOUR_MS =>
             {
-                let remaining = span(until.saturating_sub(self.now_ms));
+                let remaining = format_duration_ms(until.saturating_sub(self.now_ms));
                 (
                     "drain-ends",
                     Level::Information,
@@ -168,8 +168,8 @@ impl Scene<'_> {
         };
         Some(Problem {
             nodes: vec![node.to_string()],
-            since: at(drain.since_ms),
-            cause: by(drain),
+            since: timestamp_from_ms(drain.since_ms),
+            cause: format_provenance(drain),
             next,
             ..problem(id, level, sentence)
         })

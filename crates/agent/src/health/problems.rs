@@ -6,55 +6,55 @@
 use std::collections::BTreeMap;
 use std::net::IpAddr;
 
-use hafleet_cluster::{LinkState, Liveness, Member, Side, View};
-use hafleet_identity::CertificateFacts;
-use hafleet_kit::{abridged, words as figures};
+use hafleet_cluster::{LinkState, Liveness, Member, ConnectionSide, View};
+use hafleet_identity::CertificateDetails;
+use hafleet_kit::{abridged, display as figures};
 use hafleet_model::overrides::Overrides;
 use hafleet_model::report::NodeReport;
 use hafleet_model::{Header, NodeId};
 use hafleet_query::{Level, Problem};
-use hafleet_state::{clocks, describe_role, majority};
+use hafleet_state::{clocks, describe_role, quorum_size};
 use jiff::Timestamp;
 
 use super::backends;
-use super::machines::machines;
+use super::conditions::condition_problems;
 
 pub(super) const HOUR_MS: i64 = 3_600_000;
 /// The maximum number of nodes or servers listed in a message.
-const NAMED: usize = 4;
+const MAX_LISTED_NAMES: usize = 4;
 /// The maximum length of a cause, in characters.
-const MAX_CAUSE: usize = 160;
+const MAX_CAUSE_CHARS: usize = 160;
 
 /// The fleet state from which problems are derived.
-pub(crate) struct Scene<'a> {
+pub(crate) struct HealthSnapshot<'a> {
     pub(crate) view: &'a View,
     /// The overrides that have not expired.
     pub(crate) overrides: &'a Overrides,
     /// The header of the latest spec.
     pub(crate) spec: Option<&'a Header>,
     /// Finds the latest spec that changed a backend, or shared settings, before the given Unix time in milliseconds.
-    pub(crate) changed: &'a dyn Fn(&str, i64) -> Option<Header>,
+    pub(crate) find_change: &'a dyn Fn(&str, i64) -> Option<Header>,
     /// Specs that were superseded in a conflict, newest first.
-    pub(crate) lost: &'a [Header],
+    pub(crate) conflicts: &'a [Header],
     /// The VIPs in the spec.
-    pub(crate) addresses: &'a [IpAddr],
+    pub(crate) vips: &'a [IpAddr],
     /// Whether the fleet has an intermediate CA to renew node certificates.
-    pub(crate) has_issuer: bool,
+    pub(crate) has_intermediate_ca: bool,
     /// The caller's certificate, if the status is requested over RPC.
-    pub(crate) caller: Option<&'a CertificateFacts>,
+    pub(crate) caller: Option<&'a CertificateDetails>,
     pub(crate) now_ms: i64,
 }
 
 /// Returns all problems, sorted by descending severity and then oldest first.
-pub(crate) fn judge(scene: &Scene<'_>) -> Vec<Problem> {
-    let mut problems = scene.cluster();
-    problems.extend(scene.load_balancers());
-    problems.extend(super::addresses::judge(scene));
-    problems.extend(backends::judge(scene));
-    problems.extend(scene.certificates());
-    problems.extend(super::traffic::judge(scene));
-    problems.extend(scene.agents());
-    problems.extend(scene.by_hand());
+pub(crate) fn detect_problems(scene: &HealthSnapshot<'_>) -> Vec<Problem> {
+    let mut problems = scene.membership_problems();
+    problems.extend(scene.haproxy_problems());
+    problems.extend(super::vips::detect_problems(scene));
+    problems.extend(backends::detect_problems(scene));
+    problems.extend(scene.certificate_problems());
+    problems.extend(super::traffic::detect_problems(scene));
+    problems.extend(scene.agent_problems());
+    problems.extend(scene.override_problems());
     let age = |problem: &Problem| problem.since.unwrap_or(Timestamp::MAX);
     problems.sort_by(|left, right| {
         let by_level = right.level.cmp(&left.level);
@@ -77,34 +77,34 @@ pub(super) fn problem(id: &str, level: Level, sentence: String) -> Problem {
     }
 }
 
-pub(super) fn ids(members: &[&Member]) -> Vec<String> {
+pub(super) fn node_ids(members: &[&Member]) -> Vec<String> {
     let ids = members.iter().map(|member| member.report.id.to_string());
     ids.collect()
 }
 
 /// Formats a list such as "lb1, lb2, lb3, lb4 and 6 more".
-pub(crate) fn named(names: &[String]) -> String {
-    abridged(names, NAMED)
+pub(crate) fn format_names(names: &[String]) -> String {
+    abridged(names, MAX_LISTED_NAMES)
 }
 
-pub(super) fn short(text: &str) -> String {
-    match text.chars().count() > MAX_CAUSE {
-        true => text.chars().take(MAX_CAUSE).chain(['…']).collect(),
+pub(super) fn truncate_text(text: &str) -> String {
+    match text.chars().count() > MAX_CAUSE_CHARS {
+        true => text.chars().take(MAX_CAUSE_CHARS).chain(['…']).collect(),
         false => text.to_owned(),
     }
 }
 
-pub(super) fn at(ms: i64) -> Option<Timestamp> {
+pub(super) fn timestamp_from_ms(ms: i64) -> Option<Timestamp> {
     Timestamp::from_millisecond(ms).ok()
 }
 
 /// Formats a duration such as "2 min". Negative values count as zero.
-pub(super) fn span(ms: i64) -> String {
-    figures::span(ms.max(0).unsigned_abs() / 1_000)
+pub(super) fn format_duration_ms(ms: i64) -> String {
+    figures::format_seconds(ms.max(0).unsigned_abs() / 1_000)
 }
 
-impl<'a> Scene<'a> {
-    fn counted(&self) -> impl Iterator<Item = &'a Member> {
+impl<'a> HealthSnapshot<'a> {
+    fn voting_members(&self) -> impl Iterator<Item = &'a Member> {
         self.view.members.iter().filter(|member| member.is_counted)
     }
 
@@ -113,7 +113,7 @@ impl<'a> Scene<'a> {
     }
 
     /// Returns the live nodes that are not witnesses.
-    pub(super) fn balancers(&self) -> impl Iterator<Item = &'a Member> {
+    pub(super) fn live_balancers(&self) -> impl Iterator<Item = &'a Member> {
         self.live().filter(|member| !member.report.is_witness)
     }
 
@@ -122,43 +122,43 @@ impl<'a> Scene<'a> {
     }
 
     /// Reports a lost quorum, unreachable nodes and a missing leader.
-    fn cluster(&self) -> Vec<Problem> {
+    fn membership_problems(&self) -> Vec<Problem> {
         let dead: Vec<_> = self
-            .counted()
+            .voting_members()
             .filter(|member| !member.liveness.is_live())
             .collect();
         let (live, known) = self.view.quorum_counts();
-        let needed = majority(known);
-        let mut missing = ids(&dead);
-        missing.extend(self.view.unmet_seeds.iter().cloned());
+        let needed = quorum_size(known);
+        let mut missing = node_ids(&dead);
+        missing.extend(self.view.unreached_seeds.iter().cloned());
         if live < needed {
             let sentence = format!(
                 "No quorum: {live} of {known} known nodes are live, {needed} required; changes are blocked"
             );
-            let (cause, next) = match self.refusal(&dead) {
+            let (cause, next) = match self.certificate_rejection(&dead) {
                 Some((local_id, rejection)) => (
-                    short(rejection),
+                    truncate_text(rejection),
                     format!(
                         "hafleet node token {local_id} on another node, then `hafleet init --join HOST` here"
                     ),
                 ),
                 None if self.view.lacks_admitted_members() => (
-                    format!("Missing: {}. New nodes count only after a quorum has admitted them", named(&missing)),
+                    format!("Missing: {}. New nodes count only after a quorum has admitted them", format_names(&missing)),
                     "hafleet node remove NODE --force-without-majority, for each node that is permanently lost".to_owned(),
                 ),
                 None => (
-                    format!("Missing: {}. Load balancers keep serving", named(&missing)),
+                    format!("Missing: {}. Load balancers keep serving", format_names(&missing)),
                     "`systemctl restart hafleet` on the missing nodes".to_owned(),
                 ),
             };
             return vec![Problem {
-                nodes: ids(&dead),
+                nodes: node_ids(&dead),
                 cause,
                 next,
                 ..problem("no-majority", Level::Warning, sentence)
             }];
         }
-        let mut problems: Vec<_> = dead.into_iter().map(|member| self.silent(member)).collect();
+        let mut problems: Vec<_> = dead.into_iter().map(|member| self.unreachable_node(member)).collect();
         if self.view.leadership.leader.is_none() {
             let sentence = "No leader: spec changes, discovery and DNS updates are paused".to_owned();
             problems.push(Problem {
@@ -171,19 +171,19 @@ impl<'a> Scene<'a> {
     }
 
     /// Returns this node's ID and the reason, if a peer rejects this node's certificate.
-    fn refusal(&self, dead: &[&'a Member]) -> Option<(&'a NodeId, &'a str)> {
+    fn certificate_rejection(&self, dead: &[&'a Member]) -> Option<(&'a NodeId, &'a str)> {
         let refusal = dead.iter().find_map(|member| match &member.link {
             Some(LinkState::Unreachable {
                 reason,
-                refused_by: Some(Side::Them),
+                rejected_by: Some(ConnectionSide::Remote),
                 ..
             }) => Some(&**reason),
             _ => None,
         });
-        Some((&self.view.own()?.report.id, refusal?))
+        Some((&self.view.local_member()?.report.id, refusal?))
     }
 
-    fn silent(&self, member: &Member) -> Problem {
+    fn unreachable_node(&self, member: &Member) -> Problem {
         let id = &member.report.id;
         let reason = match &member.liveness {
             Liveness::Dead { reason } if reason == "it has left" => "its agent was stopped",
@@ -196,11 +196,11 @@ impl<'a> Scene<'a> {
         };
         Problem {
             nodes: vec![id.to_string()],
-            since: at(member.last_seen_ms),
+            since: timestamp_from_ms(member.last_seen_ms),
             cause: impact,
             next: match &member.link {
                 Some(LinkState::Unreachable {
-                    refused_by: Some(Side::Us),
+                    rejected_by: Some(ConnectionSide::Local),
                     ..
                 }) => format!(
                     "`hafleet node token {id}` here, then `hafleet init --join HOST` on {id}. To \
@@ -220,11 +220,11 @@ impl<'a> Scene<'a> {
     }
 
     /// Reports clock skew, telemetry failures, node conditions, ineligible leaders, version skew and conflicts.
-    fn agents(&self) -> Vec<Problem> {
+    fn agent_problems(&self) -> Vec<Problem> {
         let mut problems = Vec::new();
-        for (id, ahead_s) in clocks::apart(self.view) {
+        for (id, ahead_s) in clocks::skews(self.view) {
             let direction = if ahead_s < 0 { "behind" } else { "ahead of" };
-            let skew = span(
+            let skew = format_duration_ms(
                 i64::try_from(ahead_s.unsigned_abs())
                     .unwrap_or(i64::MAX)
                     .saturating_mul(1_000),
@@ -251,7 +251,7 @@ impl<'a> Scene<'a> {
                 let id = &report.id;
                 problems.push(Problem {
                     nodes: vec![id.to_string()],
-                    cause: short(error),
+                    cause: truncate_text(error),
                     next: "`journalctl -u hafleet` on the node".to_owned(),
                     ..problem(
                         problem_id,
@@ -261,15 +261,15 @@ impl<'a> Scene<'a> {
                 });
             }
         }
-        problems.extend(machines(self.live()));
-        problems.extend(self.unfit());
-        problems.extend(self.versions());
-        problems.extend(self.lost());
+        problems.extend(condition_problems(self.live()));
+        problems.extend(self.leader_eligibility_problem());
+        problems.extend(self.version_skew_problem());
+        problems.extend(self.conflict_problem());
         problems
     }
 
     /// Warns if at most one node can be leader, so that leadership cannot fail over.
-    fn unfit(&self) -> Option<Problem> {
+    fn leader_eligibility_problem(&self) -> Option<Problem> {
         let live: Vec<_> = self.live().collect();
         let ineligible: Vec<_> = live
             .iter()
@@ -279,8 +279,8 @@ impl<'a> Scene<'a> {
         let eligible = live.len() - ineligible.len();
         let reason = ineligible.first()?.report.unfit.as_deref()?;
         (live.len() > 2 && eligible <= 1).then(|| Problem {
-            nodes: ids(&ineligible),
-            cause: format!("{}: {}", named(&ids(&ineligible)), short(reason)),
+            nodes: node_ids(&ineligible),
+            cause: format!("{}: {}", format_names(&node_ids(&ineligible)), truncate_text(reason)),
             next: "hafleet node list".to_owned(),
             ..problem(
                 "cannot-lead",
@@ -290,7 +290,7 @@ impl<'a> Scene<'a> {
         })
     }
 
-    fn versions(&self) -> Option<Problem> {
+    fn version_skew_problem(&self) -> Option<Problem> {
         let mut by_version: BTreeMap<&str, Vec<String>> = BTreeMap::new();
         for member in self.live() {
             let nodes = by_version.entry(&member.report.version).or_default();
@@ -299,7 +299,7 @@ impl<'a> Scene<'a> {
         (by_version.len() > 1).then(|| {
             let groups = by_version
                 .iter()
-                .map(|(version, nodes)| format!("{} on {version}", named(nodes)));
+                .map(|(version, nodes)| format!("{} on {version}", format_names(nodes)));
             Problem {
                 cause: groups.collect::<Vec<_>>().join("; "),
                 next: "finish the upgrade within a day".to_owned(),
@@ -312,13 +312,13 @@ impl<'a> Scene<'a> {
         })
     }
 
-    fn lost(&self) -> Option<Problem> {
-        let newest = self.lost.first()?;
+    fn conflict_problem(&self) -> Option<Problem> {
+        let newest = self.conflicts.first()?;
         let revision = newest.stamp.revision;
         Some(Problem {
             subject: revision.to_string(),
-            since: at(newest.written_at_ms),
-            cause: format!("By {}: {}", newest.author, short(&newest.comment)),
+            since: timestamp_from_ms(newest.written_at_ms),
+            cause: format!("By {}: {}", newest.author, truncate_text(&newest.comment)),
             next: format!(
                 "hafleet spec diff {revision}, then `spec rollback` or `spec conflicts dismiss`"
             ),

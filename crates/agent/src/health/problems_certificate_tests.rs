@@ -14,14 +14,14 @@ fn unrenewed_node_certificates_are_reported() {
             not_after_ms: NOW + days_left * 24 * HOUR_MS,
             error: None,
         });
-        let problems = judged_as(&Scene {
+        let problems = detect_in(&HealthSnapshot {
             view: &view,
             overrides: &Overrides::default(),
             spec: Some(&spec),
-            changed: &|_, _| None,
-            lost: &[],
-            addresses: &[],
-            has_issuer,
+            find_change: &|_, _| None,
+            conflicts: &[],
+            vips: &[],
+            has_intermediate_ca: has_issuer,
             caller: None,
             now_ms: NOW,
         });
@@ -44,7 +44,7 @@ fn certificate_problems_are_merged_across_nodes() {
     let (mut view, spec) = fleet();
     for member in &mut view.members {
         let served = &mut Arc::make_mut(&mut member.report).served;
-        let expiring = |name: &str, not_after_ms| EndingCertificate {
+        let expiring = |name: &str, not_after_ms| ExpiringCertificate {
             name: name.into(),
             is_fleets: name != "/etc/ssl/old.pem",
             is_renewed: name == "www.example.com",
@@ -55,12 +55,12 @@ fn certificate_problems_are_merged_across_nodes() {
             expiring("/etc/ssl/old.pem", NOW + 48 * HOUR_MS),
             expiring("www.example.com", NOW + 48 * HOUR_MS),
         ];
-        served.nameless = vec![NamelessFrontend {
+        served.nameless = vec![UncoveredHosts {
             frontend: "web".into(),
             hosts: vec!["api.example.com".into()],
         }];
     }
-    let problems = judged(&view, &spec, &Overrides::default());
+    let problems = detect(&view, &spec, &Overrides::default());
     let expected = [
         (
             "certificate-ends",
@@ -98,12 +98,12 @@ fn caller_is_warned_of_own_certificate_expiry() {
     let (view, spec) = fleet();
     let problems_at = |days_left: i64| {
         let in_days = |days: i64| Timestamp::from_millisecond(NOW + days * 24 * HOUR_MS).unwrap();
-        let caller = CertificateFacts {
+        let caller = CertificateDetails {
             is_temporary: false,
             identity: Some(Identity {
                 fleet: FleetName::new("shop").unwrap(),
-                principal: Principal::Person {
-                    name: PersonName::new("ada").unwrap(),
+                principal: Principal::User {
+                    name: UserName::new("ada").unwrap(),
                     role: hafleet_identity::Role::Admin,
                 },
             }),
@@ -112,19 +112,19 @@ fn caller_is_warned_of_own_certificate_expiry() {
             not_after: in_days(days_left),
             sans: Vec::new(),
             addresses: Vec::new(),
-            is_authority: false,
+            is_ca: false,
             serial: Serial::new(&[1]),
             issuer: String::new(),
             held_since: in_days(days_left - 365),
         };
-        let problems = judged_as(&Scene {
+        let problems = detect_in(&HealthSnapshot {
             view: &view,
             overrides: &Overrides::default(),
             spec: Some(&spec),
-            changed: &|_, _| None,
-            lost: &[],
-            addresses: &[],
-            has_issuer: false,
+            find_change: &|_, _| None,
+            conflicts: &[],
+            vips: &[],
+            has_intermediate_ca: false,
             caller: Some(&caller),
             now_ms: NOW,
         });
@@ -135,5 +135,5 @@ fn caller_is_warned_of_own_certificate_expiry() {
     };
     assert_eq!(problems_at(40), []);
     let expected = "Your certificate expires in 20 days".to_owned();
-    assert_eq!(problems_at(20), [(Problem::OF_CALLER.to_owned(), expected)]);
+    assert_eq!(problems_at(20), [(Problem::CALLER_CERTIFICATE_ID.to_owned(), expected)]);
 }

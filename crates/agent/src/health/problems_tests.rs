@@ -5,21 +5,21 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use hafleet_cluster::machines::blank_report;
-use hafleet_cluster::{Role, Standing};
+use hafleet_cluster::{Role, LeadershipStatus};
 use hafleet_identity::certificate::Serial;
-use hafleet_identity::{ConnectError, Identity, PersonName, Principal, Refusal};
+use hafleet_identity::{ConnectError, Identity, UserName, Principal, TlsRejection};
 use hafleet_model::overrides::{AdminState, NodeDrain, Provenance, ServerOverride};
 use hafleet_model::report::{
-    ApplyState, BackendTrouble, CertificateState, Change, DataPlane, DataPlaneHealth,
-    EndingCertificate, MachineTrouble, NamelessFrontend, RepeatedEnds, Standstill,
-    TroubledBackends,
+    ApplyState, DegradedBackend, CertificateState, ApplyMethod, DataPlane, DataPlaneHealth,
+    ExpiringCertificate, NodeCondition, UncoveredHosts, CrashLoop, StallReason,
+    DegradedBackends,
 };
-use hafleet_model::rollout::{self, Plan, Rollout, TakenBack};
+use hafleet_model::rollout::{self, RolloutPlan, Rollout, RollbackRecord};
 use hafleet_model::spec::RolloutRules;
-use hafleet_model::{Digest, DocumentKind, FleetName, Revision, Stamp, Term};
+use hafleet_model::{Digest, DocumentKind, FleetName, Revision, RevisionId, Term};
 
 use super::*;
-use crate::health::overrides::FORGOTTEN_MS;
+use crate::health::overrides::STALE_OVERRIDE_MS;
 
 const NOW: i64 = 1_800_000_000_000;
 
@@ -33,7 +33,7 @@ fn member(number: u8) -> Member {
     let report = NodeReport {
         apply: ApplyState::Applied {
             revision: revision(32),
-            change: Change::Nothing,
+            change: ApplyMethod::Nothing,
         },
         data_plane: DataPlane {
             health: DataPlaneHealth::Up,
@@ -47,7 +47,7 @@ fn member(number: u8) -> Member {
         last_seen_ms: NOW,
         is_self: number == 1,
         link: None,
-        lost: BTreeMap::new(),
+        conflict_digests: BTreeMap::new(),
         is_counted: true,
     }
 }
@@ -57,15 +57,15 @@ fn fleet() -> (View, Header) {
     let leader = NodeId::new("lb1").unwrap();
     let view = View {
         members: (1..=3).map(member).collect(),
-        unmet_seeds: Vec::new(),
-        seeds_short: None,
-        leadership: Standing {
+        unreached_seeds: Vec::new(),
+        seed_shortfall: None,
+        leadership: LeadershipStatus {
             role: Role::Leader(Term(4)),
             leader: Some(leader),
             term: Term(4),
         },
     };
-    let stamp = |sequence| Stamp {
+    let stamp = |sequence| RevisionId {
         revision: revision(sequence),
         digest: Digest::of(b"spec"),
     };
@@ -83,22 +83,22 @@ fn fleet() -> (View, Header) {
 }
 
 /// Returns the problems and asserts that the manual documents each of them.
-fn judged(view: &View, spec: &Header, overrides: &Overrides) -> Vec<Problem> {
-    judged_as(&Scene {
+fn detect(view: &View, spec: &Header, overrides: &Overrides) -> Vec<Problem> {
+    detect_in(&HealthSnapshot {
         view,
         overrides,
         spec: Some(spec),
-        changed: &|_, _| Some(spec.clone()),
-        lost: &[],
-        addresses: &[],
-        has_issuer: false,
+        find_change: &|_, _| Some(spec.clone()),
+        conflicts: &[],
+        vips: &[],
+        has_intermediate_ca: false,
         caller: None,
         now_ms: NOW,
     })
 }
 
-fn judged_as(snapshot: &Scene<'_>) -> Vec<Problem> {
-    let problems = judge(snapshot);
+fn detect_in(snapshot: &HealthSnapshot<'_>) -> Vec<Problem> {
+    let problems = detect_problems(snapshot);
     let manual = include_str!("../../../../docs/src/problems.md");
     for Problem { id, .. } in &problems {
         assert!(manual.contains(&format!("\n## {id}\n")), "{id}");
@@ -106,16 +106,16 @@ fn judged_as(snapshot: &Scene<'_>) -> Vec<Problem> {
     problems
 }
 
-fn told(view: &View, spec: &Header) -> Vec<(String, String)> {
-    let problems = judged(view, spec, &Overrides::default());
+fn ids_and_sentences(view: &View, spec: &Header) -> Vec<(String, String)> {
+    let problems = detect(view, spec, &Overrides::default());
     let pairs = problems
         .into_iter()
         .map(|problem| (problem.id, problem.sentence));
     pairs.collect()
 }
 
-fn trouble(backend: &str, is_down: bool, down: &[&str], since_ms: i64) -> BackendTrouble {
-    BackendTrouble {
+fn backend_failure(backend: &str, is_down: bool, down: &[&str], since_ms: i64) -> DegradedBackend {
+    DegradedBackend {
         backend: backend.into(),
         is_down,
         up: u32::from(!is_down),
@@ -126,10 +126,10 @@ fn trouble(backend: &str, is_down: bool, down: &[&str], since_ms: i64) -> Backen
     }
 }
 
-fn with(view: &mut View, nodes: &[usize], failure: &BackendTrouble) {
+fn report_failure(view: &mut View, nodes: &[usize], failure: &DegradedBackend) {
     for node in nodes {
         let report = Arc::make_mut(&mut view.members[*node].report);
-        report.backends = TroubledBackends {
+        report.backends = DegradedBackends {
             worst: vec![failure.clone()],
             more: 0,
         };
@@ -139,15 +139,15 @@ fn with(view: &mut View, nodes: &[usize], failure: &BackendTrouble) {
 #[test]
 fn healthy_fleet_has_no_problems() {
     let (view, spec) = fleet();
-    assert_eq!(told(&view, &spec), []);
+    assert_eq!(ids_and_sentences(&view, &spec), []);
 }
 
 #[test]
 fn outage_after_spec_change_suggests_rollback() {
     let (mut view, spec) = fleet();
-    let down = trouble("site", true, &["s1", "s2"], NOW - 146_000);
-    with(&mut view, &[0, 1, 2], &down);
-    let problems = judged(&view, &spec, &Overrides::default());
+    let down = backend_failure("site", true, &["s1", "s2"], NOW - 146_000);
+    report_failure(&mut view, &[0, 1, 2], &down);
+    let problems = detect(&view, &spec, &Overrides::default());
     let [problem] = problems.as_slice() else {
         panic!("{problems:#?}");
     };
@@ -162,40 +162,40 @@ fn outage_after_spec_change_suggests_rollback() {
     );
     assert_eq!(problem.next, "hafleet rollback 4.31 --wait 30s");
     // A spec that did not change the backend is not blamed.
-    let problems = judged_as(&Scene {
+    let problems = detect_in(&HealthSnapshot {
         view: &view,
         overrides: &Overrides::default(),
         spec: Some(&spec),
-        changed: &|_, _| None,
-        lost: &[],
-        addresses: &[],
-        has_issuer: false,
+        find_change: &|_, _| None,
+        conflicts: &[],
+        vips: &[],
+        has_intermediate_ca: false,
         caller: None,
         now_ms: NOW,
     });
     assert_eq!(problems[0].next, "hafleet server list site");
     assert!(!problems[0].cause.contains("after spec"), "{problems:?}");
     // An outage that starts long after the change does not suggest a rollback.
-    let old = trouble("site", true, &["s1", "s2"], NOW);
-    with(&mut view, &[0, 1, 2], &old);
-    let problems = judged(&view, &spec, &Overrides::default());
+    let old = backend_failure("site", true, &["s1", "s2"], NOW);
+    report_failure(&mut view, &[0, 1, 2], &old);
+    let problems = detect(&view, &spec, &Overrides::default());
     assert_eq!(problems[0].next, "hafleet server list site");
 }
 
 #[test]
 fn local_and_fleet_wide_server_failures_are_distinguished() {
     let (mut view, spec) = fleet();
-    with(&mut view, &[2], &trouble("site", false, &["s1"], 0));
+    report_failure(&mut view, &[2], &backend_failure("site", false, &["s1"], 0));
     let alone = (
         "lb-differs".into(),
         "s1 of site is DOWN on lb3 only (1 of 2 up)".into(),
     );
-    assert_eq!(told(&view, &spec), [alone]);
-    with(&mut view, &[0, 1], &trouble("site", false, &["s1"], 0));
+    assert_eq!(ids_and_sentences(&view, &spec), [alone]);
+    report_failure(&mut view, &[0, 1], &backend_failure("site", false, &["s1"], 0));
     let all = "s1 of site is DOWN on all load balancers (1 of 2 up)";
-    assert_eq!(told(&view, &spec), [("server-down".into(), all.into())]);
-    with(&mut view, &[2], &trouble("site", true, &["s1", "s2"], 0));
-    let first = told(&view, &spec).swap_remove(0);
+    assert_eq!(ids_and_sentences(&view, &spec), [("server-down".into(), all.into())]);
+    report_failure(&mut view, &[2], &backend_failure("site", true, &["s1", "s2"], 0));
+    let first = ids_and_sentences(&view, &spec).swap_remove(0);
     assert_eq!(
         first,
         (
@@ -208,17 +208,17 @@ fn local_and_fleet_wide_server_failures_are_distinguished() {
 #[test]
 fn dead_node_and_lost_quorum_are_one_problem_each() {
     let (mut view, spec) = fleet();
-    with(&mut view, &[2], &trouble("site", true, &["s1"], 0));
+    report_failure(&mut view, &[2], &backend_failure("site", true, &["s1"], 0));
     view.members[2].liveness = Liveness::Dead {
         reason: "nothing listens on its port".into(),
     };
     let expected = "lb3 is unreachable: nothing listens on its port";
-    assert_eq!(told(&view, &spec), [("node-silent".into(), expected.into())]);
+    assert_eq!(ids_and_sentences(&view, &spec), [("node-silent".into(), expected.into())]);
     view.leadership.leader = None;
-    let problems = told(&view, &spec);
+    let problems = ids_and_sentences(&view, &spec);
     assert!(problems.iter().any(|(id, _)| id == "no-leader"));
     view.members[1].liveness = view.members[2].liveness.clone();
-    let problems = told(&view, &spec);
+    let problems = ids_and_sentences(&view, &spec);
     let [(id, sentence)] = problems.as_slice() else {
         panic!("{problems:?}");
     };
@@ -233,9 +233,9 @@ fn dead_node_and_lost_quorum_are_one_problem_each() {
 fn rejected_node_is_advised_to_rejoin() {
     let (mut view, spec) = fleet();
     for member in &mut view.members[1..] {
-        let error = ConnectError::RefusedByThem {
+        let error = ConnectError::RejectedByPeer {
             target: member.report.address.to_string(),
-            refusal: Refusal::Revoked,
+            refusal: TlsRejection::Revoked,
         };
         member.liveness = Liveness::Dead {
             reason: error.to_string(),
@@ -243,10 +243,10 @@ fn rejected_node_is_advised_to_rejoin() {
         member.link = Some(LinkState::Unreachable {
             since: std::time::Instant::now(),
             reason: error.to_string(),
-            refused_by: Some(Side::Them),
+            rejected_by: Some(ConnectionSide::Remote),
         });
     }
-    let problems = judged(&view, &spec, &Overrides::default());
+    let problems = detect(&view, &spec, &Overrides::default());
     let [problem] = problems.as_slice() else {
         panic!("{problems:#?}");
     };
@@ -257,9 +257,9 @@ fn rejected_node_is_advised_to_rejoin() {
 #[test]
 fn rejected_peer_needs_rejoin_instead_of_restart() {
     let (mut view, spec) = fleet();
-    let error = ConnectError::RefusedByUs {
+    let error = ConnectError::RejectedLocally {
         target: view.members[2].report.address.to_string(),
-        refusal: Refusal::Revoked,
+        refusal: TlsRejection::Revoked,
     };
     view.members[2].liveness = Liveness::Dead {
         reason: error.to_string(),
@@ -267,9 +267,9 @@ fn rejected_peer_needs_rejoin_instead_of_restart() {
     view.members[2].link = Some(LinkState::Unreachable {
         since: std::time::Instant::now(),
         reason: error.to_string(),
-        refused_by: Some(Side::Us),
+        rejected_by: Some(ConnectionSide::Local),
     });
-    let problems = judged(&view, &spec, &Overrides::default());
+    let problems = detect(&view, &spec, &Overrides::default());
     let [problem] = problems.as_slice() else {
         panic!("{problems:#?}");
     };
@@ -294,9 +294,9 @@ fn problems_sort_by_severity_and_stale_drains_warn() {
             .nodes
             .insert(NodeId::new(node).unwrap(), NodeDrain { provenance });
     };
-    drain("lb3", NOW - 3 * FORGOTTEN_MS);
+    drain("lb3", NOW - 3 * STALE_OVERRIDE_MS);
     drain("lb1", NOW - 1_000);
-    let problems = judged(&view, &spec, &overrides);
+    let problems = detect(&view, &spec, &overrides);
     let ids: Vec<_> = problems.iter().map(|problem| problem.id.as_str()).collect();
     assert_eq!(
         ids,
@@ -313,7 +313,7 @@ fn problems_sort_by_severity_and_stale_drains_warn() {
 #[test]
 fn rollback_is_reported_for_a_day_or_until_next_spec() {
     let (view, mut spec) = fleet();
-    let rollback = |at_ms, is_regression| TakenBack {
+    let rollback = |at_ms, is_regression| RollbackRecord {
         spec: Digest::of(b"tried"),
         nodes: [NodeId::new("lb3").unwrap()].into(),
         at_ms,
@@ -332,14 +332,14 @@ fn rollback_is_reported_for_a_day_or_until_next_spec() {
             tried: Some(rollback),
             ..Overrides::default()
         };
-        let problems = judged(&view, spec, &overrides);
+        let problems = detect(&view, spec, &overrides);
         problems.first().map(|problem| problem.sentence.clone())
     };
-    spec.written_at_ms = NOW - 2 * FORGOTTEN_MS;
+    spec.written_at_ms = NOW - 2 * STALE_OVERRIDE_MS;
     let expected = "The canary spec by ada on lb3 was rolled back";
     assert_eq!(summary(&spec, rollback(NOW - 9, true)).as_deref(), Some(expected));
     assert_eq!(summary(&spec, rollback(NOW - 9, false)), None);
-    assert_eq!(summary(&spec, rollback(NOW - FORGOTTEN_MS - 1, true)), None);
+    assert_eq!(summary(&spec, rollback(NOW - STALE_OVERRIDE_MS - 1, true)), None);
     spec.written_at_ms = NOW - 1;
     assert_eq!(summary(&spec, rollback(NOW - 9, true)), None);
 }
@@ -348,15 +348,15 @@ fn rollback_is_reported_for_a_day_or_until_next_spec() {
 fn paused_rollout_warns_after_an_hour() {
     let (view, spec) = fleet();
     let first_problem = |paused_ms: i64| {
-        let mut change = rollout::Change::between("a", "b");
+        let mut change = rollout::SpecPatch::between("a", "b");
         change.of = spec.stamp.digest;
         let mut rollout = Rollout {
             given: change.makes,
             changes: vec![change],
             nodes: [NodeId::new("lb3").unwrap()].into(),
-            plan: Some(Plan {
+            plan: Some(RolloutPlan {
                 paused: Some("bob paused it".into()),
-                ..Plan::new(RolloutRules::default())
+                ..RolloutPlan::new(RolloutRules::default())
             }),
             provenance: Provenance {
                 author: "ada".into(),
@@ -370,7 +370,7 @@ fn paused_rollout_warns_after_an_hour() {
             rollout: Some(Arc::new(rollout)),
             ..Overrides::default()
         };
-        let problems = judged(&view, &spec, &overrides);
+        let problems = detect(&view, &spec, &overrides);
         problems
             .first()
             .map(|problem| (problem.id.clone(), problem.cause.clone()))
@@ -393,9 +393,9 @@ fn failed_or_lagging_node_shows_running_revision() {
     let report = Arc::make_mut(&mut view.members[2].report);
     report.apply = ApplyState::Applied {
         revision: revision(30),
-        change: Change::Reload,
+        change: ApplyMethod::Reload,
     };
-    let mut sentences: Vec<_> = told(&view, &spec)
+    let mut sentences: Vec<_> = ids_and_sentences(&view, &spec)
         .into_iter()
         .map(|(_, sentence)| sentence)
         .collect();
@@ -419,12 +419,12 @@ fn summaries(problems: &[Problem]) -> Vec<(&str, Level, &str)> {
 fn questionable_agent_settings_are_reported() {
     let (mut view, spec) = fleet();
     let details = [
-        (MachineTrouble::Users, "deploi"),
-        (MachineTrouble::Clear, "192.0.2.12:7442"),
+        (NodeCondition::Users, "deploi"),
+        (NodeCondition::Clear, "192.0.2.12:7442"),
     ];
     let details = details.map(|(kind, details)| (kind, details.to_owned()));
     Arc::make_mut(&mut view.members[1].report).troubles = details.into();
-    let problems = judged(&view, &spec, &Overrides::default());
+    let problems = detect(&view, &spec, &Overrides::default());
     let expected = [
         (
             "lb-agent-user-unknown",
@@ -445,18 +445,18 @@ fn leader_dns_and_discovery_failures_are_reported() {
     let (mut view, spec) = fleet();
     let details = [
         (
-            MachineTrouble::Unpublished,
+            NodeCondition::Unpublished,
             "www.example.com and 2 more: Route53 has no zone of that name",
         ),
         (
-            MachineTrouble::Sources,
+            NodeCondition::Sources,
             "ec2: there are no credentials: the instance has no role",
         ),
     ];
     let details = details.map(|(kind, details)| (kind, details.to_owned()));
     let leader = &mut view.members[0];
     Arc::make_mut(&mut leader.report).troubles = details.into();
-    let problems = judged(&view, &spec, &Overrides::default());
+    let problems = detect(&view, &spec, &Overrides::default());
     let actual: Vec<_> = problems
         .iter()
         .map(|problem| (problem.id.as_str(), problem.level, problem.cause.as_str()))
@@ -485,7 +485,7 @@ fn remedy_matches_haproxy_failure() {
     let (mut view, spec) = fleet();
     let next = |view: &mut View, data_plane: DataPlane| {
         Arc::make_mut(&mut view.members[1].report).data_plane = data_plane;
-        let problems = judged(view, &spec, &Overrides::default());
+        let problems = detect(view, &spec, &Overrides::default());
         let remedies = problems
             .into_iter()
             .map(|problem| (problem.id, problem.next));
@@ -498,9 +498,9 @@ fn remedy_matches_haproxy_failure() {
         ..DataPlane::default()
     };
     let expected = |id: &str, next: &str| vec![(id.to_owned(), next.to_owned())];
-    let remedies = next(&mut view, down(Standstill::Stopped));
+    let remedies = next(&mut view, down(StallReason::Stopped));
     assert_eq!(remedies, expected("haproxy-down", "`kill -CONT 812` on the node"));
-    let remedies = next(&mut view, down(Standstill::Silent));
+    let remedies = next(&mut view, down(StallReason::Silent));
     assert_eq!(remedies, expected("haproxy-down", "`kill -KILL 812` on the node"));
     let up = DataPlane {
         health: DataPlaneHealth::Up,
@@ -510,7 +510,7 @@ fn remedy_matches_haproxy_failure() {
     };
     let remedies = next(&mut view, up.clone());
     assert_eq!(remedies, expected("haproxy-outdated", "hafleet node reload lb2"));
-    let exits = RepeatedEnds {
+    let exits = CrashLoop {
         count: 4,
         since_ms: NOW - HOUR_MS,
         how: "signal: 11 (SIGSEGV)".into(),
@@ -521,7 +521,7 @@ fn remedy_matches_haproxy_failure() {
         ends: Some(exits),
         ..up
     };
-    let problems = judged(&view, &spec, &Overrides::default());
+    let problems = detect(&view, &spec, &Overrides::default());
     assert_eq!(
         problems[0].sentence,
         "HAProxy on lb2 has exited 4 times within an hour"
@@ -550,7 +550,7 @@ fn stale_server_overrides_are_grouped_by_backend() {
     set_maintenance("site/s2", 30, None);
     set_maintenance("api/s1", 1, None);
     set_maintenance("api/s2", 72, Some(NOW + 1));
-    let problems = judged(&view, &spec, &overrides);
+    let problems = detect(&view, &spec, &overrides);
     let [problem] = problems.as_slice() else {
         panic!("{problems:#?}");
     };

@@ -1,36 +1,36 @@
 //! Problems with HAProxy processes that are down, outdated or running an old spec.
 
 use hafleet_cluster::Member;
-use hafleet_model::report::{ApplyState, DataPlane, DataPlaneHealth, NodeReport, Standstill};
+use hafleet_model::report::{ApplyState, DataPlane, DataPlaneHealth, NodeReport, StallReason};
 use hafleet_query::{Level, Problem};
 
-use super::problems::{Scene, at, ids, named, problem, short, span};
+use super::problems::{HealthSnapshot, timestamp_from_ms, node_ids, format_names, problem, truncate_text, format_duration_ms};
 
 /// The time that a node has to apply a new spec before it is reported as lagging.
-const BEHIND_MS: i64 = 60_000;
+const MAX_APPLY_LAG_MS: i64 = 60_000;
 /// The number of old processes that a few slow clients no longer explain.
-const MANY_OLD: u32 = 5;
+const OLD_PROCESS_THRESHOLD: u32 = 5;
 
 /// Reports that HAProxy is not serving. A suspended or hung process needs manual action, because it blocks a
 /// replacement.
-fn down(report: &NodeReport, level: Level) -> Problem {
+fn haproxy_down_problem(report: &NodeReport, level: Level) -> Problem {
     let id = &report.id;
     let (pid, standstill) = (report.data_plane.pid, report.data_plane.standstill);
     let (cause, next) = match (pid.zip(standstill), &report.apply) {
-        (Some((pid, Standstill::Stopped)), _) => (
+        (Some((pid, StallReason::Stopped)), _) => (
             format!("Process {pid} is suspended (SIGSTOP); SIGCONT resumes it"),
             format!("`kill -CONT {pid}` on the node"),
         ),
-        (Some((pid, Standstill::Silent)), _) => (
+        (Some((pid, StallReason::Silent)), _) => (
             format!("Process {pid} is unresponsive. The agent starts a new process once it exits"),
             format!("`kill -KILL {pid}` on the node"),
         ),
-        (Some((pid, Standstill::Other)), _) => (
+        (Some((pid, StallReason::Other)), _) => (
             format!("Process {pid} no longer listens on all of its ports"),
             format!("hafleet node reload {id}"),
         ),
         (None, ApplyState::Failed { error, .. }) => {
-            (short(error), format!("hafleet node show {id}"))
+            (truncate_text(error), format!("hafleet node show {id}"))
         }
         (None, _) => (
             "If HAProxy has exited, the agent restarts it".to_owned(),
@@ -48,14 +48,14 @@ fn down(report: &NodeReport, level: Level) -> Problem {
     }
 }
 
-fn ends(report: &NodeReport, level: Level) -> Option<Problem> {
+fn repeated_exits_problem(report: &NodeReport, level: Level) -> Option<Problem> {
     let exits = report.data_plane.ends.as_ref()?;
     let last_exit = match exits.how.as_str() {
         "" => String::new(),
-        status => format!("Last exit: {}. ", short(status)),
+        status => format!("Last exit: {}. ", truncate_text(status)),
     };
     Some(Problem {
-        since: at(exits.since_ms),
+        since: timestamp_from_ms(exits.since_ms),
         cause: format!("{last_exit}Each exit drops client connections"),
         next: "`journalctl` on the node".to_owned(),
         ..problem(
@@ -70,7 +70,7 @@ fn ends(report: &NodeReport, level: Level) -> Option<Problem> {
 }
 
 /// Reports the nodes that still run the old HAProxy binary after a package upgrade.
-pub(crate) fn outdated<'a>(reports: impl Iterator<Item = &'a NodeReport>) -> Option<Problem> {
+pub(crate) fn outdated_haproxy_problem<'a>(reports: impl Iterator<Item = &'a NodeReport>) -> Option<Problem> {
     let old = reports.filter_map(|report| {
         let DataPlane {
             version, installed, ..
@@ -81,7 +81,7 @@ pub(crate) fn outdated<'a>(reports: impl Iterator<Item = &'a NodeReport>) -> Opt
     let (_, running, installed) = old.first()?;
     let nodes: Vec<_> = old.iter().map(|(old, ..)| old.id.to_string()).collect();
     let verb = if nodes.len() == 1 { "runs" } else { "run" };
-    let sentence = format!("{} {verb} an older HAProxy than the installed version", named(&nodes));
+    let sentence = format!("{} {verb} an older HAProxy than the installed version", format_names(&nodes));
     Some(Problem {
         cause: format!("{running} is running, but {installed} is installed"),
         next: format!("hafleet node reload {}", nodes.join(" ")),
@@ -90,10 +90,10 @@ pub(crate) fn outdated<'a>(reports: impl Iterator<Item = &'a NodeReport>) -> Opt
     })
 }
 
-impl Scene<'_> {
-    pub(super) fn load_balancers(&self) -> Vec<Problem> {
+impl HealthSnapshot<'_> {
+    pub(super) fn haproxy_problems(&self) -> Vec<Problem> {
         let mut problems = Vec::new();
-        let balancers: Vec<_> = self.balancers().collect();
+        let balancers: Vec<_> = self.live_balancers().collect();
         let is_out_of_service = |member: &&&Member| {
             self.is_drained(&member.report)
                 || member.report.data_plane.health == DataPlaneHealth::Down
@@ -104,7 +104,7 @@ impl Scene<'_> {
             let node = node.map(|member| member.report.id.to_string());
             let sentence = "All load balancers are drained or down".to_owned();
             problems.push(Problem {
-                nodes: ids(&balancers),
+                nodes: node_ids(&balancers),
                 cause: "DNS records are never emptied, so clients still connect to the last published nodes"
                     .to_owned(),
                 next: format!("hafleet node undrain {}", node.unwrap_or_default()),
@@ -123,13 +123,13 @@ impl Scene<'_> {
                 true => Level::Warning,
                 false => Level::Critical,
             };
-            problems.extend(ends(report, level).map(on_node));
+            problems.extend(repeated_exits_problem(report, level).map(on_node));
             if report.data_plane.health == DataPlaneHealth::Down {
-                problems.push(on_node(down(report, level)));
+                problems.push(on_node(haproxy_down_problem(report, level)));
                 continue;
             }
-            problems.extend(self.behind(report).map(on_node));
-            if report.data_plane.old_processes >= MANY_OLD {
+            problems.extend(self.stale_config_problem(report).map(on_node));
+            if report.data_plane.old_processes >= OLD_PROCESS_THRESHOLD {
                 let sentence = format!(
                     "{} old HAProxy processes on {id} still serve clients",
                     report.data_plane.old_processes
@@ -142,12 +142,12 @@ impl Scene<'_> {
                 }));
             }
         }
-        problems.extend(outdated(balancers.iter().map(|member| &*member.report)));
+        problems.extend(outdated_haproxy_problem(balancers.iter().map(|member| &*member.report)));
         Problem::merge(problems)
     }
 
     /// Reports a node that does not run the latest spec or server list.
-    fn behind(&self, report: &NodeReport) -> Option<Problem> {
+    fn stale_config_problem(&self, report: &NodeReport) -> Option<Problem> {
         let id = &report.id;
         let has_failed = matches!(report.apply, ApplyState::Failed { .. });
         let local_config = report.own_configuration.as_ref();
@@ -155,7 +155,7 @@ impl Scene<'_> {
             // The `rollout` problem covers healthy canaries, so only a failure is reported here.
             let error = local_config.error.as_ref()?;
             return Some(Problem {
-                cause: short(error),
+                cause: truncate_text(error),
                 next: "hafleet rollout abort".to_owned(),
                 ..problem(
                     "spec-refused",
@@ -169,12 +169,12 @@ impl Scene<'_> {
             let (level, error) = match &local_config.error {
                 Some(error) => (
                     Level::Warning,
-                    format!(". HAProxy rejected it: {}", short(error)),
+                    format!(". HAProxy rejected it: {}", truncate_text(error)),
                 ),
                 None => (Level::Information, String::new()),
             };
             return Some(Problem {
-                since: at(local_config.since_ms),
+                since: timestamp_from_ms(local_config.since_ms),
                 cause: format!("By {}{error}", local_config.author),
                 next: format!("hafleet node follow-fleet {id}"),
                 ..problem("own-configuration", level, sentence)
@@ -195,7 +195,7 @@ impl Scene<'_> {
                 _ => (String::new(), format!("hafleet node show {id}")),
             };
             return Some(Problem {
-                cause: short(error),
+                cause: truncate_text(error),
                 next,
                 ..problem(
                     "spec-refused",
@@ -206,7 +206,7 @@ impl Scene<'_> {
         }
         if let Some(error) = &report.endpoints.error {
             return Some(Problem {
-                cause: short(error),
+                cause: truncate_text(error),
                 next: format!("hafleet node show {id}"),
                 ..problem(
                     "node-behind",
@@ -218,17 +218,17 @@ impl Scene<'_> {
         let written_at_ms = self.spec?.written_at_ms;
         let age = self.now_ms.saturating_sub(written_at_ms);
         let running = report.apply.running();
-        (running != Some(newest) && age > BEHIND_MS).then(|| {
+        (running != Some(newest) && age > MAX_APPLY_LAG_MS).then(|| {
             let state = running.map_or("runs no spec".to_owned(), |running| {
                 format!("still runs spec {running}")
             });
             Problem {
-                since: at(written_at_ms),
+                since: timestamp_from_ms(written_at_ms),
                 next: format!("hafleet node show {id}"),
                 ..problem(
                     "node-behind",
                     Level::Warning,
-                    format!("{id} {state}; {newest} is {} old", span(age)),
+                    format!("{id} {state}; {newest} is {} old", format_duration_ms(age)),
                 )
             }
         })

@@ -8,62 +8,62 @@ use std::time::Duration;
 
 use hafleet_cluster::{Cluster, View};
 use hafleet_dataplane::{Renderer, SpecOrigin};
-use hafleet_model::report::MachineTrouble;
-use hafleet_model::{Document, DocumentKind, Stamp};
-use hafleet_state::{Activation, Outcome, Pace, Reconcile, watch_for};
+use hafleet_model::report::NodeCondition;
+use hafleet_model::{Document, DocumentKind, RevisionId};
+use hafleet_state::{Activation, Outcome, Schedule, Reconcile, watch_for};
 use tokio::sync::watch;
 use tokio::time::Instant;
 
 /// Each spec is tested once. The timer only retries runs that could not complete.
-pub(crate) const PACE: Pace = Pace::every_ms(60_000).backoff_ms(5_000, 300_000);
+pub(crate) const SCHEDULE: Schedule = Schedule::every_ms(60_000).backoff_ms(5_000, 300_000);
 /// The minimum interval between test runs, because API clients may change the spec very often.
-const BETWEEN: Duration = Duration::from_secs(3);
+const MIN_RUN_INTERVAL: Duration = Duration::from_secs(3);
 
 /// The control loop that runs the tests if this node is the live load balancer with the lowest ID.
-pub(crate) struct WaysLoop {
+pub(crate) struct RouteMonitor {
     cluster: Cluster,
     renderer: Renderer,
     view: watch::Receiver<Arc<View>>,
     spec: watch::Receiver<Option<Arc<Document>>>,
     /// Whether this node was responsible for the tests in the last round.
-    asks: bool,
+    is_responsible: bool,
     /// The spec that was tested last.
-    asked: Option<Stamp>,
-    last: Instant,
-    told: Option<String>,
+    tested_spec: Option<RevisionId>,
+    last_run: Instant,
+    reported_failure: Option<String>,
 }
 
-impl WaysLoop {
+impl RouteMonitor {
     pub(crate) fn new(cluster: Cluster, renderer: Renderer) -> Self {
         Self {
             renderer,
             view: cluster.view(),
             spec: cluster.document(DocumentKind::Spec),
             cluster,
-            asks: false,
-            asked: None,
-            last: Instant::now(),
-            told: None,
+            is_responsible: false,
+            tested_spec: None,
+            last_run: Instant::now(),
+            reported_failure: None,
         }
     }
 
-    fn tell(&mut self, failure: Option<String>) {
-        if self.told == failure {
+    fn report_failure(&mut self, failure: Option<String>) {
+        if self.reported_failure == failure {
             return;
         }
-        self.told.clone_from(&failure);
-        self.cluster.report(|report| match failure {
-            Some(failure) => drop(report.troubles.insert(MachineTrouble::Ways, failure)),
-            None => drop(report.troubles.remove(&MachineTrouble::Ways)),
+        self.reported_failure.clone_from(&failure);
+        self.cluster.update_report(|report| match failure {
+            Some(failure) => drop(report.troubles.insert(NodeCondition::Ways, failure)),
+            None => drop(report.troubles.remove(&NodeCondition::Ways)),
         });
     }
 
     /// Returns the first failing test as `URL: reason`, or `None` if all tests pass.
-    async fn fault(&self, document: &Document) -> Result<Option<String>, String> {
+    async fn first_failure(&self, document: &Document) -> Result<Option<String>, String> {
         let candidate = self.renderer.read(document.body(), SpecOrigin::Stored);
         let candidate = candidate.map_err(|error| error.to_string())?;
         let (diagnostics, _) = candidate
-            .judge(&self.renderer.inspector)
+            .run_tests(&self.renderer.inspector)
             .await
             .map_err(|error| error.to_string())?;
         Ok(diagnostics.into_iter().next().map(|diagnostic| diagnostic.message))
@@ -71,51 +71,51 @@ impl WaysLoop {
 }
 
 /// Returns whether this node has the lowest ID of all live load balancers.
-fn is_first(view: &View) -> bool {
+fn is_test_runner(view: &View) -> bool {
     let balancers = view.live().filter(|member| !member.report.is_witness);
     let first = balancers.min_by(|left, right| left.report.id.cmp(&right.report.id));
     first.is_some_and(|member| member.is_self)
 }
 
-impl Reconcile for WaysLoop {
+impl Reconcile for RouteMonitor {
     const NAME: &'static str = "tests of routes";
 
     async fn changed(&mut self) {
-        let was_responsible = self.asks;
+        let was_responsible = self.is_responsible;
         tokio::select! {
             Ok(()) = self.spec.changed() => {}
-            () = watch_for(&mut self.view, |view| is_first(view) != was_responsible) => {}
+            () = watch_for(&mut self.view, |view| is_test_runner(view) != was_responsible) => {}
         }
-        tokio::time::sleep_until(self.last + BETWEEN).await;
+        tokio::time::sleep_until(self.last_run + MIN_RUN_INTERVAL).await;
     }
 
     async fn reconcile(&mut self, _: Activation) -> Outcome {
-        self.asks = is_first(&self.view.borrow_and_update());
+        self.is_responsible = is_test_runner(&self.view.borrow_and_update());
         let document = self.spec.borrow_and_update().clone();
-        let Some(document) = document.filter(|_| self.asks) else {
-            self.asked = None;
-            self.tell(None);
-            return Outcome::Inert("another load balancer runs the tests, or there is no spec");
+        let Some(document) = document.filter(|_| self.is_responsible) else {
+            self.tested_spec = None;
+            self.report_failure(None);
+            return Outcome::Idle("another load balancer runs the tests, or there is no spec");
         };
         let loaded = self.renderer.fleet.specs.read(&document);
         if !loaded.is_ok_and(|loaded| !loaded.spec.tests.is_empty()) {
-            self.tell(None);
-            return Outcome::Inert("the spec has no tests");
+            self.report_failure(None);
+            return Outcome::Idle("the spec has no tests");
         }
-        if self.asked == Some(document.stamp()) {
+        if self.tested_spec == Some(document.revision_id()) {
             return Outcome::Done;
         }
-        self.last = Instant::now();
-        let fault = match self.fault(&document).await {
+        self.last_run = Instant::now();
+        let fault = match self.first_failure(&document).await {
             Ok(fault) => fault,
             Err(reason) => return Outcome::Failed(reason),
         };
-        self.asked = Some(document.stamp());
+        self.tested_spec = Some(document.revision_id());
         if let Some(fault) = &fault {
             let (revision, author) = (document.revision(), &document.header().author);
             tracing::warn!(%revision, author, fault, "the current spec fails a routing test");
         }
-        self.tell(fault);
+        self.report_failure(fault);
         Outcome::Done
     }
 }

@@ -6,44 +6,44 @@ use std::time::Duration;
 
 use futures_util::StreamExt as _;
 use futures_util::stream::BoxStream;
-use hafleet_api::call::{Answer, caller, this_node};
+use hafleet_api::call::{RpcResult, caller, this_node};
 use hafleet_api::convert::{duration, timestamp};
 use hafleet_api::v1;
 use hafleet_changes::{CriticalProblems, rollout_message};
 use hafleet_cluster::{Liveness, Member, Role, View};
-use hafleet_controllers::virtual_ip::status::addresses;
+use hafleet_controllers::virtual_ip::status::floating_ip_statuses;
 use hafleet_dataplane::LocalNode;
-use hafleet_haproxy::{NodeFigures, OldProcess};
-use hafleet_identity::{Caller, CertificateFacts, certificate, issuer};
+use hafleet_haproxy::{NodeTraffic, OldProcess};
+use hafleet_identity::{Caller, CertificateDetails, certificate, intermediate_ca};
 use hafleet_model::overrides::{Provenance, Removal};
 use hafleet_model::spec::NodeAddress;
-use hafleet_model::{DocumentKind, NodeId, Stamp, with_causes};
+use hafleet_model::{DocumentKind, NodeId, RevisionId, with_causes};
 use hafleet_query::{Level, Problem};
-use hafleet_state::{Fleet, clocks, majority};
+use hafleet_state::{Fleet, clocks, quorum_size};
 use tokio_stream::wrappers::WatchStream;
 use tonic::{Request, Response, Status};
 
-use super::activity::Activity;
+use super::activity::ActivityHistory;
 use super::change_history::ChangeHistory;
-use super::{Scene, judge};
+use super::{HealthSnapshot, detect_problems};
 
 /// A stream that yields the current status and then one status per change.
-pub(crate) type Watch = BoxStream<'static, Result<v1::FleetStatus, Status>>;
+pub(crate) type StatusStream = BoxStream<'static, Result<v1::FleetStatus, Status>>;
 
 pub(crate) async fn get(
     source: &StatusSource,
     request: Request<v1::GetStatusRequest>,
-) -> Answer<v1::FleetStatus> {
+) -> RpcResult<v1::FleetStatus> {
     let view = source.fleet.view();
-    let caller = facts_of(caller(&request)?);
+    let caller = caller_certificate(caller(&request)?);
     Ok(Response::new(source.status_for(&view, caller.as_ref())))
 }
 
 pub(crate) async fn watch(
     source: &StatusSource,
     request: Request<v1::WatchStatusRequest>,
-) -> Answer<Watch> {
-    let caller = facts_of(caller(&request)?);
+) -> RpcResult<StatusStream> {
+    let caller = caller_certificate(caller(&request)?);
     let (source, views) = (
         source.clone(),
         WatchStream::new(source.fleet.cluster.view()),
@@ -55,14 +55,14 @@ pub(crate) async fn watch(
 pub(crate) async fn node(
     source: &StatusSource,
     request: Request<v1::GetNodeRequest>,
-) -> Answer<v1::NodeDetail> {
+) -> RpcResult<v1::NodeDetail> {
     this_node(&request.get_ref().node_id)?;
     let view = source.fleet.view();
     let status = source.status(&view);
     let mut nodes = status.nodes.into_iter();
     let reloads = source.local.reloads.newest_first().into_iter();
-    let observed = source.local.last_seen.borrow().clone();
-    let counters = source.local.figures().await;
+    let observed = source.local.observation.borrow().clone();
+    let counters = source.local.traffic().await;
     if let Err(error) = &counters {
         tracing::warn!(error = %with_causes(error), "failed to read HAProxy's connection count");
     }
@@ -72,14 +72,14 @@ pub(crate) async fn node(
         reloads: reloads.map(Into::into).collect(),
         old_processes: old_processes(&observed.old_processes, counters.as_ref()),
         drift: observed.drift,
-        overrides_revision: text(observed.overrides),
+        overrides_revision: string_or_empty(observed.overrides),
         current_connections: counters.map(|counters| counters.serving_connections()),
-        activity: source.activity.newest(),
+        activity: source.activity.samples(),
         taken_out: source
             .local
             .renderer
             .inspector
-            .by_hand()
+            .manual_states()
             .servers()
             .into_keys()
             .collect(),
@@ -88,7 +88,7 @@ pub(crate) async fn node(
 
 /// Lists the old processes with their current connection counts, oldest first. Includes processes that were replaced
 /// after `observed` was recorded.
-fn old_processes(observed: &[OldProcess], counters: Option<&NodeFigures>) -> Vec<v1::OldProcess> {
+fn old_processes(observed: &[OldProcess], counters: Option<&NodeTraffic>) -> Vec<v1::OldProcess> {
     let current_connections = |pid: u32| counters.and_then(|counters| counters.old.get(&pid)).copied();
     let to_message = |pid, age, connections| v1::OldProcess {
         pid,
@@ -111,7 +111,7 @@ pub(crate) struct StatusSource {
     pub(crate) fleet: Fleet,
     pub(crate) local: LocalNode,
     pub(crate) history: ChangeHistory,
-    pub(crate) activity: Activity,
+    pub(crate) activity: ActivityHistory,
 }
 
 impl CriticalProblems for StatusSource {
@@ -126,7 +126,7 @@ impl CriticalProblems for StatusSource {
 
 impl StatusSource {
     /// Returns the fleet's problems, most severe first, including any problem with the caller's certificate.
-    pub(crate) fn problems(&self, view: &View, caller: Option<&CertificateFacts>) -> Vec<Problem> {
+    pub(crate) fn problems(&self, view: &View, caller: Option<&CertificateDetails>) -> Vec<Problem> {
         let spec = self
             .fleet
             .cluster
@@ -138,23 +138,23 @@ impl StatusSource {
             .iter()
             .flat_map(|loaded| loaded.spec.virtual_routers());
         let addresses: Vec<_> = addresses.map(|(address, _)| address).collect();
-        judge(&Scene {
+        detect_problems(&HealthSnapshot {
             view,
-            overrides: &self.fleet.overrides.holding(),
+            overrides: &self.fleet.overrides.unexpired(),
             spec: spec.as_ref().map(|spec| spec.header()),
-            changed: &|backend, since_ms| self.history.before(backend, since_ms),
-            lost: &self.fleet.conflicts_of(DocumentKind::Spec),
-            addresses: &addresses,
-            has_issuer: self.issuer().is_some(),
+            find_change: &|backend, since_ms| self.history.change_before(backend, since_ms),
+            conflicts: &self.fleet.open_conflicts(DocumentKind::Spec),
+            vips: &addresses,
+            has_intermediate_ca: self.intermediate_ca().is_some(),
             caller,
             now_ms: jiff::Timestamp::now().as_millisecond(),
         })
     }
 
     /// Returns the certificate details of the fleet's intermediate CA, if it has one.
-    pub(crate) fn issuer(&self) -> Option<CertificateFacts> {
-        let secrets = self.fleet.secrets.open().ok()?;
-        issuer::describe(secrets.issuer()?).ok()
+    pub(crate) fn intermediate_ca(&self) -> Option<CertificateDetails> {
+        let secrets = self.fleet.secrets.decrypt_newest().ok()?;
+        intermediate_ca::certificate_details(secrets.intermediate_ca()?).ok()
     }
 
     /// Returns the fleet status without caller-specific problems.
@@ -163,14 +163,14 @@ impl StatusSource {
     }
 
     /// Returns the fleet status, with a warning if the caller's certificate expires soon.
-    fn status_for(&self, view: &View, caller: Option<&CertificateFacts>) -> v1::FleetStatus {
-        let overrides = self.fleet.overrides.holding();
+    fn status_for(&self, view: &View, caller: Option<&CertificateDetails>) -> v1::FleetStatus {
+        let overrides = self.fleet.overrides.unexpired();
         let problems = self.problems(view, caller);
-        let clock_skews = clocks::apart(view);
+        let clock_skews = clocks::skews(view);
         let leader = view.leadership.leader.as_ref();
         let spec = self.fleet.specs.document();
-        let spec = spec.map(|spec| spec.stamp().digest);
-        let rollout = spec.and_then(|spec| overrides.rollout_beside(spec).cloned());
+        let spec = spec.map(|spec| spec.revision_id().digest);
+        let rollout = spec.and_then(|spec| overrides.rollout_for(spec).cloned());
         let nodes = view.members.iter().map(|member| {
             let id = &member.report.id;
             let drain = overrides.nodes.get(id);
@@ -196,10 +196,10 @@ impl StatusSource {
             let document = self.fleet.cluster.document(kind).borrow().clone();
             document.map(|document| document.header().clone().into())
         };
-        let conflicts = self.fleet.conflicts_of(DocumentKind::Spec).into_iter();
-        let blocked = self.fleet.blocks.holding().networks.len();
-        let majority = majority(view.known_count());
-        let issuer = self.issuer().map(|issuer| issuer.serial.to_string());
+        let conflicts = self.fleet.open_conflicts(DocumentKind::Spec).into_iter();
+        let blocked = self.fleet.blocks.unexpired().networks.len();
+        let majority = quorum_size(view.known_count());
+        let issuer = self.intermediate_ca().map(|issuer| issuer.serial.to_string());
         v1::FleetStatus {
             fleet: self.fleet.name.to_string(),
             node_id: self.fleet.node.to_string(),
@@ -210,20 +210,20 @@ impl StatusSource {
             majority: u32::try_from(majority).unwrap_or(u32::MAX),
             at: Some(timestamp(jiff::Timestamp::now().as_millisecond())),
             endpoints: newest(DocumentKind::Endpoints),
-            unmet_seeds: view.unmet_seeds.clone(),
+            unmet_seeds: view.unreached_seeds.clone(),
             removed: overrides.removed.into_iter().map(removed_node).collect(),
             problems: problems.into_iter().map(Into::into).collect(),
             judged: true,
             issuer: issuer.unwrap_or_default(),
             rollout: rollout.map(|rollout| rollout_message(view, &rollout)),
             blocked_networks: u32::try_from(blocked).unwrap_or(u32::MAX),
-            addresses: addresses(&self.fleet, view),
+            addresses: floating_ip_statuses(&self.fleet, view),
         }
     }
 }
 
-pub(crate) fn facts_of(caller: &Caller) -> Option<CertificateFacts> {
-    certificate::facts(&caller.certificate).ok()
+pub(crate) fn caller_certificate(caller: &Caller) -> Option<CertificateDetails> {
+    certificate::parse_der(&caller.certificate).ok()
 }
 
 fn leadership(view: &View) -> v1::Leadership {
@@ -237,7 +237,7 @@ fn leadership(view: &View) -> v1::Leadership {
     };
     v1::Leadership {
         role: role.into(),
-        leader: text(leadership.leader.as_ref()),
+        leader: string_or_empty(leadership.leader.as_ref()),
         term: leadership.term.0,
         reason: reason.to_owned(),
     }
@@ -247,8 +247,8 @@ fn leadership(view: &View) -> v1::Leadership {
 fn node_status(member: &Member) -> v1::NodeStatus {
     use v1::node_status::Liveness as Told;
     let report = member.report.as_ref().clone();
-    let held = |kind| text(report.held.get(&kind).map(|stamp: &Stamp| stamp.revision));
-    let address = |kind| text(report.addresses.get(&kind).map(IpAddr::to_string));
+    let held = |kind| string_or_empty(report.held.get(&kind).map(|stamp: &RevisionId| stamp.revision));
+    let address = |kind| string_or_empty(report.addresses.get(&kind).map(IpAddr::to_string));
     let (liveness, reason) = match &member.liveness {
         Liveness::Live | Liveness::Suspect { .. } => (Told::Live, ""),
         Liveness::Dead { reason } => (Told::Dead, reason.as_str()),
@@ -257,7 +257,7 @@ fn node_status(member: &Member) -> v1::NodeStatus {
         held_revision: held(DocumentKind::Spec),
         endpoints: Some(v1::EndpointsStatus {
             held_revision: held(DocumentKind::Endpoints),
-            applied_revision: text(report.endpoints.applied),
+            applied_revision: string_or_empty(report.endpoints.applied),
             error: report.endpoints.error.unwrap_or_default(),
         }),
         public_address: address(NodeAddress::Public),
@@ -276,16 +276,16 @@ fn node_status(member: &Member) -> v1::NodeStatus {
         weight: report.weight.into(),
         certificate: report.certificate.map(Into::into),
         revocations: report.revocations.into_iter().collect(),
-        join_address: text(report.join_address),
+        join_address: string_or_empty(report.join_address),
         unfit: report.unfit.unwrap_or_default(),
         witness: report.is_witness,
         removed: !member.is_counted,
-        instance: text(report.instance),
+        instance: string_or_empty(report.instance),
         settling: report.is_settling,
         own_configuration: report.own_configuration.map(Into::into),
-        tries: text(report.tries.map(|tries| tries.spec)),
+        tries: string_or_empty(report.tries.map(|tries| tries.spec)),
         new: report.is_new,
-        origin: text(report.origin),
+        origin: string_or_empty(report.origin),
         knows_origins: report.knows_origins,
         answers: report.answers.map(Into::into),
         // The caller fills in the fields that do not come from the node's own report.
@@ -305,6 +305,6 @@ fn removed_node((node, removal): (NodeId, Removal)) -> v1::RemovedNode {
 }
 
 /// Converts `None` to the empty string, which the API uses for absent values.
-fn text(value: Option<impl ToString>) -> String {
+fn string_or_empty(value: Option<impl ToString>) -> String {
     value.map(|value| value.to_string()).unwrap_or_default()
 }

@@ -11,8 +11,8 @@ use std::time::Duration;
 
 use hafleet_changes::scope;
 use hafleet_cluster::{Cluster, View};
-use hafleet_kit::{file, occupy};
-use hafleet_model::report::{Answers, ApplyState, BackendPace, ChangeReport, NodeReport};
+use hafleet_kit::{file, block_in_place};
+use hafleet_model::report::{TrafficFailures, ApplyState, BackendPerformance, ChangeReport, NodeReport};
 use hafleet_model::spec::LoadedSpec;
 use hafleet_model::{Digest, DocumentKind, Revision};
 use hafleet_query::Statistics;
@@ -21,7 +21,7 @@ use hafleet_state::{SpecCache, now_ms};
 use parking_lot::Mutex;
 use tokio::time::Instant;
 
-pub(super) use problems::judge;
+pub(super) use problems::detect_problems;
 
 /// A report in which only numbers have changed is gossiped at most this often.
 const REPORT_INTERVAL: Duration = Duration::from_secs(10);
@@ -31,13 +31,13 @@ pub(crate) type SharedMonitor = Arc<Mutex<Monitor>>;
 
 #[derive(PartialEq)]
 struct Report {
-    answers: Answers,
-    paces: Vec<BackendPace>,
+    answers: TrafficFailures,
+    paces: Vec<BackendPerformance>,
     analysis: Option<ChangeReport>,
 }
 
 /// Feeds the monitor with the samples that the backend monitor collects.
-pub(crate) struct Traffic {
+pub(crate) struct TrafficTracker {
     cluster: Cluster,
     specs: SpecCache,
     monitor: SharedMonitor,
@@ -51,7 +51,7 @@ pub(crate) struct Traffic {
     reported: Option<(Instant, Report)>,
 }
 
-impl Traffic {
+impl TrafficTracker {
     /// Restores the incidents in `file`. An unreadable file loses only the record of which change caused them.
     pub(crate) fn open(
         cluster: Cluster,
@@ -90,7 +90,7 @@ impl Traffic {
         process: Option<u32>,
     ) {
         let view = self.cluster.view().borrow().clone();
-        let Some(own) = view.own() else { return };
+        let Some(own) = view.local_member() else { return };
         let report = &own.report;
         // During a change it is unknown which spec the counters belong to.
         let is_changing = matches!(report.apply, ApplyState::Applying { .. });
@@ -98,17 +98,17 @@ impl Traffic {
             return;
         }
         if let Some(revision) = revision {
-            self.follow(revision, report);
+            self.track_revision(revision, report);
         }
-        let sample = occupy(|| Sample::parse(statistics, process.unwrap_or_default().into()));
+        let sample = block_in_place(|| Sample::parse(statistics, process.unwrap_or_default().into()));
         let is_canary = report.tries.is_some();
         (self.monitor.lock()).observe(self.started.elapsed(), now_ms(), sample, is_canary);
         self.save();
-        self.gossip(&view);
+        self.publish_report(&view);
     }
 
     /// Starts the analysis if HAProxy has begun to run another revision.
-    fn follow(&mut self, revision: Revision, report: &NodeReport) {
+    fn track_revision(&mut self, revision: Revision, report: &NodeReport) {
         if let Some(rollout) = report.tries.filter(|rollout| rollout.runs) {
             self.canary = Some(rollout.spec);
         }
@@ -123,9 +123,9 @@ impl Traffic {
         {
             return;
         }
-        let document = occupy(|| self.cluster.revision(DocumentKind::Spec, revision).ok()?);
-        let spec = (document.as_ref()).and_then(|document| occupy(|| self.specs.read(document).ok()));
-        let is_promoted = document.is_some_and(|document| Some(document.stamp().digest) == canary);
+        let document = block_in_place(|| self.cluster.revision(DocumentKind::Spec, revision).ok()?);
+        let spec = (document.as_ref()).and_then(|document| block_in_place(|| self.specs.read(document).ok()));
+        let is_promoted = document.is_some_and(|document| Some(document.revision_id().digest) == canary);
         let previous = self.running.replace((revision, spec.clone()));
         let scope = previous.filter(|_| !is_promoted).map(|(_, before)| {
             let specs = before.zip(spec.as_ref());
@@ -146,20 +146,20 @@ impl Traffic {
         if keys(&incidents) == keys(&self.saved) {
             return;
         }
-        if let Err(error) = occupy(|| write(&self.file, &incidents)) {
+        if let Err(error) = block_in_place(|| write(&self.file, &incidents)) {
             tracing::warn!(%error, file = %self.file.display(), "failed to save traffic incidents");
         }
         self.saved = incidents;
     }
 
-    fn gossip(&mut self, view: &View) {
+    fn publish_report(&mut self, view: &View) {
         let paces = view.live_peers().flat_map(|member| &member.report.paces);
-        let notable = paces.filter(|pace| pace.is_notable());
+        let notable = paces.filter(|pace| pace.is_degraded());
         let requested = notable.map(|pace| pace.backend.as_str()).collect();
         let monitor = self.monitor.lock();
         let new = Report {
-            answers: monitor.answers(),
-            paces: monitor.paces(&requested),
+            answers: monitor.report(),
+            paces: monitor.reports(&requested),
             analysis: monitor.change_report().cloned(),
         };
         drop(monitor);
@@ -170,7 +170,7 @@ impl Traffic {
                 return;
             }
         }
-        self.cluster.report(|report| {
+        self.cluster.update_report(|report| {
             report.answers = Some(new.answers.clone());
             report.paces.clone_from(&new.paces);
             report.analysis.clone_from(&new.analysis);
@@ -185,7 +185,7 @@ impl Report {
         let incidents = self.answers.unanswered.iter().chain(&self.answers.failing);
         let incidents = incidents.map(|incident| (incident.name.as_str(), incident.since_ms));
         let paces = self.paces.iter();
-        let paces = paces.map(|pace| (pace.backend.as_str(), -i64::from(pace.is_notable())));
+        let paces = paces.map(|pace| (pace.backend.as_str(), -i64::from(pace.is_degraded())));
         incidents.chain(paces).collect()
     }
 }

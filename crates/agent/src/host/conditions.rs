@@ -9,82 +9,82 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use hafleet_cluster::{Cluster, View};
-use hafleet_controllers::fitness::ROOM_BYTES;
-use hafleet_controllers::virtual_ip::vrrp::controller::Trouble;
+use hafleet_controllers::fitness::MIN_FREE_DISK_BYTES;
+use hafleet_controllers::virtual_ip::vrrp::controller::UnsupervisedVips;
 use hafleet_dataplane::{ListsCache, Renderer, machine_addresses, source_for};
 use hafleet_gateways::elb;
 use hafleet_gateways::lb_agent::read_token;
 use hafleet_haproxy::Inspector;
-use hafleet_kit::occupy;
-use hafleet_model::report::MachineTrouble;
-use hafleet_state::{Activation, Outcome, Pace, Reconcile, SpecCache};
+use hafleet_kit::block_in_place;
+use hafleet_model::report::NodeCondition;
+use hafleet_state::{Activation, Outcome, Schedule, Reconcile, SpecCache};
 
 use crate::config::Config;
 use crate::ports::Ports;
 
 /// The checks are cheap system calls, so they can run often.
-pub(crate) const PACE: Pace = Pace::every_ms(2_000);
+pub(crate) const SCHEDULE: Schedule = Schedule::every_ms(2_000);
 /// Shorter outages are ignored because they usually mean that the peer is restarting.
-const CUT_FOR: Duration = Duration::from_secs(4);
-const NAMED: usize = 3;
+const MIN_UNREACHABLE_DURATION: Duration = Duration::from_secs(4);
+const MAX_REPORTED_PEERS: usize = 3;
 
 /// The control loop that checks the host and gossips its conditions.
-pub(crate) struct MachineLoop {
+pub(crate) struct HostMonitor {
     cluster: Cluster,
-    data: PathBuf,
+    data_dir: PathBuf,
     /// The agent's listen address and HAProxy's client-facing address.
     addresses: Vec<IpAddr>,
     /// Conditions caused by `agent.toml`, which are fixed at startup.
-    settings: BTreeMap<MachineTrouble, String>,
+    config_conditions: BTreeMap<NodeCondition, String>,
     /// The HTTP listener's token files, which may change at runtime.
-    tokens: Vec<PathBuf>,
+    token_files: Vec<PathBuf>,
     /// All of the host's addresses at the last check.
-    all: BTreeSet<IpAddr>,
+    host_addresses: BTreeSet<IpAddr>,
     ports: Ports,
     inspector: Inspector,
     specs: SpecCache,
     lists: ListsCache,
-    moving: Trouble,
-    told: BTreeMap<MachineTrouble, String>,
+    unserved_vips: UnsupervisedVips,
+    reported: BTreeMap<NodeCondition, String>,
 }
 
-impl MachineLoop {
-    pub(crate) fn new(config: &Config, ports: Ports, renderer: &Renderer, unserved_vips: Trouble) -> Self {
+impl HostMonitor {
+    pub(crate) fn new(config: &Config, ports: Ports, renderer: &Renderer, unserved_vips: UnsupervisedVips) -> Self {
         let addresses = [config.listen().ip(), config.haproxy.address].into_iter();
         // An address behind NAT is never local, so it is not monitored.
-        let addresses = addresses.filter(|address| !address.is_unspecified() && is_own(*address));
+        let addresses = addresses.filter(|address| !address.is_unspecified() && is_local_address(*address));
         Self {
             cluster: renderer.fleet.cluster.clone(),
-            data: config.data_dir.clone(),
+            data_dir: config.data_dir.clone(),
             addresses: addresses.collect(),
-            settings: of_settings(config),
-            tokens: config
+            config_conditions: config_conditions(config),
+            token_files: config
                 .http
                 .iter()
                 .flat_map(|http| http.tokens.clone())
                 .collect(),
-            all: BTreeSet::new(),
+            host_addresses: BTreeSet::new(),
             ports,
             inspector: renderer.inspector.clone(),
             specs: renderer.fleet.specs.clone(),
             lists: renderer.lists.clone(),
-            moving: unserved_vips,
-            told: BTreeMap::new(),
+            unserved_vips,
+            reported: BTreeMap::new(),
         }
     }
 
     /// Describes the ports that the agent or HAProxy cannot bind, and the processes that use them.
     fn missing_ports(&self) -> Option<String> {
-        let unbound = self.inspector.left_out();
+        let unbound = self.inspector.omitted();
         let unbound =
             (!unbound.is_empty()).then(|| format!("HAProxy is running without {}", unbound.join(", ")));
-        let missing: Vec<_> = self.ports.missing().into_iter().chain(unbound).collect();
+        let missing: Vec<_> = self.ports.bind_errors().into_iter().chain(unbound).collect();
         (!missing.is_empty()).then(|| missing.join(", "))
     }
 
     fn lost_address(&self, view: &View) -> Option<String> {
         let mut addresses = self.addresses.iter();
-        let lost = addresses.find(|address| !is_own(**address))?;
+        let lost = addresses.find(|address| !is_local_address(**address))?;
         let peers = view.members.iter().filter(|member| !member.is_self);
         let current = peers
             .filter_map(|member| source_for(member.report.address))
@@ -97,16 +97,16 @@ impl MachineLoop {
 }
 
 /// Returns the settings that deserve a warning but do not prevent startup.
-fn of_settings(config: &Config) -> BTreeMap<MachineTrouble, String> {
+fn config_conditions(config: &Config) -> BTreeMap<NodeCondition, String> {
     let lb_agent = config.lb_agent.as_ref();
     let unknown = lb_agent
         .map(|settings| settings.local_users().1)
         .unwrap_or_default();
     let users = (!unknown.is_empty()).then(|| unknown.join(", "));
-    let plaintext_address = config.elb.as_ref().and_then(elb::Settings::clear);
+    let plaintext_address = config.elb.as_ref().and_then(elb::Settings::plaintext_address);
     let conditions = [
-        (MachineTrouble::Users, users),
-        (MachineTrouble::Clear, plaintext_address.map(|address| address.to_string())),
+        (NodeCondition::Users, users),
+        (NodeCondition::Clear, plaintext_address.map(|address| address.to_string())),
     ];
     let conditions = conditions.into_iter();
     conditions
@@ -116,56 +116,56 @@ fn of_settings(config: &Config) -> BTreeMap<MachineTrouble, String> {
 
 /// Reports a full disk. An idle node would otherwise notice only when it fails to store the next change.
 fn full_disk(data_dir: &Path) -> Option<String> {
-    let disk = occupy(|| rustix::fs::statvfs(data_dir)).ok()?;
+    let disk = block_in_place(|| rustix::fs::statvfs(data_dir)).ok()?;
     let free = match rustix::process::geteuid().is_root() {
         true => disk.f_bfree,
         false => disk.f_bavail,
     };
     // File systems without a size report zero total and zero free blocks.
-    let is_full = disk.f_blocks > 0 && free.saturating_mul(disk.f_frsize) < ROOM_BYTES as u64;
+    let is_full = disk.f_blocks > 0 && free.saturating_mul(disk.f_frsize) < MIN_FREE_DISK_BYTES as u64;
     is_full.then(|| format!("No space left on the disk of {}", data_dir.display()))
 }
 
 /// Returns whether `address` is assigned to this host. Assumes that it is if the check fails.
-fn is_own(address: IpAddr) -> bool {
+fn is_local_address(address: IpAddr) -> bool {
     let bound = UdpSocket::bind((address, 0));
     !bound.is_err_and(|error| error.kind() == io::ErrorKind::AddrNotAvailable)
 }
 
 /// Lists the peers that are live according to gossip but not directly reachable: `lb2 at 192.0.2.12:7440, …`.
-fn cut_paths(view: &View) -> Option<String> {
+fn unreachable_peers(view: &View) -> Option<String> {
     let peers = view.members.iter().filter_map(|member| {
         let detail = format!("{} at {}", member.report.id, member.report.address);
-        (member.cut_off_for()? >= CUT_FOR).then_some(detail)
+        (member.unreachable_for()? >= MIN_UNREACHABLE_DURATION).then_some(detail)
     });
-    let peers: Vec<_> = peers.take(NAMED).collect();
+    let peers: Vec<_> = peers.take(MAX_REPORTED_PEERS).collect();
     (!peers.is_empty()).then(|| peers.join(", "))
 }
 
-impl Reconcile for MachineLoop {
+impl Reconcile for HostMonitor {
     const NAME: &'static str = "machine";
 
     async fn reconcile(&mut self, _: Activation) -> Outcome {
         let view = self.cluster.view().borrow().clone();
         let addresses = machine_addresses();
-        if addresses != self.all {
-            self.all.clone_from(&addresses);
-            self.cluster.report(|report| report.machine = addresses);
+        if addresses != self.host_addresses {
+            self.host_addresses.clone_from(&addresses);
+            self.cluster.update_report(|report| report.machine = addresses);
         }
-        let disk = self.cluster.storage_trouble();
+        let disk = self.cluster.storage_error();
         let conditions = [
-            (MachineTrouble::Disk, disk.or_else(|| full_disk(&self.data))),
-            (MachineTrouble::Address, self.lost_address(&view)),
-            (MachineTrouble::Path, cut_paths(&view)),
-            (MachineTrouble::Port, self.missing_ports()),
-            (MachineTrouble::Keepalived, self.moving.lock().clone()),
+            (NodeCondition::Disk, disk.or_else(|| full_disk(&self.data_dir))),
+            (NodeCondition::Address, self.lost_address(&view)),
+            (NodeCondition::Path, unreachable_peers(&view)),
+            (NodeCondition::Port, self.missing_ports()),
+            (NodeCondition::Keepalived, self.unserved_vips.lock().clone()),
             (
-                MachineTrouble::Tokens,
-                self.tokens.iter().find_map(|file| read_token(file).err()),
+                NodeCondition::Tokens,
+                self.token_files.iter().find_map(|file| read_token(file).err()),
             ),
             (
-                MachineTrouble::Twin,
-                self.cluster.twin().map(|twin| twin.to_string()),
+                NodeCondition::Twin,
+                self.cluster.duplicate_node().map(|twin| twin.to_string()),
             ),
         ];
         let conditions = conditions
@@ -173,50 +173,50 @@ impl Reconcile for MachineLoop {
             .filter_map(|(kind, detail)| Some((kind, detail?)));
         let spec = self.specs.newest();
         let spec = spec.as_ref().map(|newest| &newest.spec);
-        let lists = occupy(|| self.lists.troubles(spec)).into_iter();
+        let lists = block_in_place(|| self.lists.conditions(spec)).into_iter();
         let lists = lists.filter_map(|(kind, detail)| Some((kind, detail?)));
-        let conditions: BTreeMap<_, _> = conditions.chain(lists).chain(self.settings.clone()).collect();
-        if conditions == self.told {
+        let conditions: BTreeMap<_, _> = conditions.chain(lists).chain(self.config_conditions.clone()).collect();
+        if conditions == self.reported {
             return Outcome::Done;
         }
         for (kind, detail) in &conditions {
             match kind {
-                _ if self.told.contains_key(kind) => {}
-                MachineTrouble::Path => {
+                _ if self.reported.contains_key(kind) => {}
+                NodeCondition::Path => {
                     tracing::warn!("cannot reach {detail}, although other nodes can");
                 }
-                MachineTrouble::Twin => {
+                NodeCondition::Twin => {
                     tracing::warn!("another machine is using this node's ID: {detail}");
                 }
-                MachineTrouble::Users => {
+                NodeCondition::Users => {
                     tracing::warn!("lb_agent.users lists an invalid user: {detail}");
                 }
-                MachineTrouble::Clear => {
+                NodeCondition::Clear => {
                     tracing::warn!("private keys are uploaded to {detail} without TLS");
                 }
-                MachineTrouble::Lists => {
+                NodeCondition::Lists => {
                     tracing::warn!("address list update rejected: {detail}");
                 }
-                MachineTrouble::Lines => {
+                NodeCondition::Lines => {
                     tracing::warn!("address list has invalid or unsafe lines: {detail}");
                 }
-                MachineTrouble::Keepalived => {
+                NodeCondition::Keepalived => {
                     tracing::warn!(
                         "`hafleet agent vrrp` is not running, so this node cannot take over {detail}"
                     );
                 }
-                MachineTrouble::Port => {
+                NodeCondition::Port => {
                     tracing::warn!("continuing without a port: {detail}");
                 }
                 _ => tracing::warn!("{detail}"),
             }
         }
-        for kind in self.told.keys().filter(|kind| !conditions.contains_key(*kind)) {
+        for kind in self.reported.keys().filter(|kind| !conditions.contains_key(*kind)) {
             tracing::info!(?kind, "host condition cleared");
         }
-        self.told.clone_from(&conditions);
-        self.cluster.report(|report| {
-            report.troubles.retain(|kind, _| kind.is_of_spec());
+        self.reported.clone_from(&conditions);
+        self.cluster.update_report(|report| {
+            report.troubles.retain(|kind, _| kind.is_fleet_wide());
             report.troubles.extend(conditions);
         });
         Outcome::Done
@@ -229,8 +229,8 @@ mod tests {
 
     #[test]
     fn local_addresses_are_detected() {
-        assert!(is_own("127.0.0.1".parse().unwrap()));
-        assert!(!is_own("192.0.2.77".parse().unwrap()));
+        assert!(is_local_address("127.0.0.1".parse().unwrap()));
+        assert!(!is_local_address("192.0.2.77".parse().unwrap()));
         let source = source_for("127.0.0.1:9".parse().unwrap());
         assert_eq!(source, Some("127.0.0.1".parse().unwrap()));
     }

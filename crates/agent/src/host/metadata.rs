@@ -6,60 +6,60 @@ use std::collections::BTreeMap;
 use std::net::IpAddr;
 use std::time::Duration;
 
-use hafleet_aws::{Metadata, MetadataAddress};
+use hafleet_aws::{ImdsClient, MetadataAddress};
 use hafleet_cluster::Cluster;
-use hafleet_model::TextError;
+use hafleet_model::ParseValueError;
 use hafleet_model::report::InstanceName;
 use hafleet_model::spec::NodeAddress;
-use hafleet_state::{Activation, Outcome, Pace, Reconcile};
+use hafleet_state::{Activation, Outcome, Schedule, Reconcile};
 use tokio::time::timeout;
 
-use crate::config::Fact;
+use crate::config::ValueSource;
 
 /// IMDS is link-local and its responses rarely change.
-pub(crate) const ADDRESSES_PACE: Pace = Pace::every_ms(60_000).backoff_ms(1_000, 60_000);
+pub(crate) const ADDRESSES_SCHEDULE: Schedule = Schedule::every_ms(60_000).backoff_ms(1_000, 60_000);
 /// The instance ID never changes, so this only matters for retries.
-pub(crate) const INSTANCE_PACE: Pace = Pace::every_ms(3_600_000).backoff_ms(5_000, 300_000);
+pub(crate) const INSTANCE_SCHEDULE: Schedule = Schedule::every_ms(3_600_000).backoff_ms(5_000, 300_000);
 /// How long startup waits for IMDS. A node is not published in DNS until its address is known.
-const PATIENCE: Duration = Duration::from_secs(5);
+const STARTUP_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// The control loop that keeps the node's reported addresses in sync with IMDS.
 pub(crate) struct AddressesLoop {
-    pub(crate) sources: BTreeMap<NodeAddress, Fact<IpAddr>>,
+    pub(crate) sources: BTreeMap<NodeAddress, ValueSource<IpAddr>>,
     pub(crate) known: BTreeMap<NodeAddress, IpAddr>,
     pub(crate) cluster: Cluster,
 }
 
 /// The control loop that retries the instance lookup if it failed at startup.
 pub(crate) struct InstanceLoop {
-    pub(crate) source: Option<Fact<InstanceName>>,
+    pub(crate) source: Option<ValueSource<InstanceName>>,
     pub(crate) known: Option<InstanceName>,
     pub(crate) cluster: Cluster,
 }
 
 /// Returns the configured addresses and those that IMDS provides within the startup timeout.
 pub(crate) async fn addresses_at_start(
-    sources: &BTreeMap<NodeAddress, Fact<IpAddr>>,
+    sources: &BTreeMap<NodeAddress, ValueSource<IpAddr>>,
 ) -> BTreeMap<NodeAddress, IpAddr> {
     let configured = sources.iter().filter_map(|(kind, source)| match source {
-        Fact::Given(address) => Some((*kind, *address)),
-        Fact::Metadata => None,
+        ValueSource::Given(address) => Some((*kind, *address)),
+        ValueSource::Metadata => None,
     });
     let mut known = configured.collect();
-    in_time("its addresses", ask_addresses(sources, &mut known)).await;
+    with_startup_timeout("its addresses", refresh_addresses(sources, &mut known)).await;
     known
 }
 
 /// Returns the configured instance, or queries IMDS within the startup timeout.
-pub(crate) async fn instance_at_start(source: Option<&Fact<InstanceName>>) -> Option<InstanceName> {
+pub(crate) async fn instance_at_start(source: Option<&ValueSource<InstanceName>>) -> Option<InstanceName> {
     match source? {
-        Fact::Given(name) => Some(name.clone()),
-        Fact::Metadata => in_time("its instance", ask_instance()).await,
+        ValueSource::Given(name) => Some(name.clone()),
+        ValueSource::Metadata => with_startup_timeout("its instance", fetch_instance()).await,
     }
 }
 
-async fn in_time<T>(subject: &str, query: impl Future<Output = Result<T, String>>) -> Option<T> {
-    let error = match timeout(PATIENCE, query).await {
+async fn with_startup_timeout<T>(subject: &str, query: impl Future<Output = Result<T, String>>) -> Option<T> {
+    let error = match timeout(STARTUP_TIMEOUT, query).await {
         Ok(Ok(value)) => return Some(value),
         Ok(Err(error)) => error,
         Err(_) => "the instance metadata service timed out".to_owned(),
@@ -70,15 +70,15 @@ async fn in_time<T>(subject: &str, query: impl Future<Output = Result<T, String>
 
 /// Updates `known` from IMDS and removes addresses that the instance no longer has. A failed query keeps the previous
 /// value.
-async fn ask_addresses(
-    sources: &BTreeMap<NodeAddress, Fact<IpAddr>>,
+async fn refresh_addresses(
+    sources: &BTreeMap<NodeAddress, ValueSource<IpAddr>>,
     known: &mut BTreeMap<NodeAddress, IpAddr>,
 ) -> Result<(), String> {
-    let metadata = Metadata::new();
+    let metadata = ImdsClient::new();
     let mut last_error = None;
     let from_metadata = sources
         .iter()
-        .filter(|(_, source)| **source == Fact::Metadata);
+        .filter(|(_, source)| **source == ValueSource::Metadata);
     for (kind, _) in from_metadata {
         let category = match kind {
             NodeAddress::Public => MetadataAddress::Public,
@@ -95,11 +95,11 @@ async fn ask_addresses(
     last_error.map_or(Ok(()), Err)
 }
 
-async fn ask_instance() -> Result<InstanceName, String> {
-    let response = Metadata::new().instance().await;
+async fn fetch_instance() -> Result<InstanceName, String> {
+    let response = ImdsClient::new().instance().await;
     let (region, id) = response.map_err(|error| error.to_string())?;
     let name = format!("{region}/{id}").parse();
-    name.map_err(|error: TextError| error.to_string())
+    name.map_err(|error: ParseValueError| error.to_string())
 }
 
 impl Reconcile for AddressesLoop {
@@ -107,15 +107,15 @@ impl Reconcile for AddressesLoop {
 
     async fn reconcile(&mut self, _: Activation) -> Outcome {
         let mut sources = self.sources.values();
-        if !sources.any(|source| *source == Fact::Metadata) {
-            return Outcome::Inert("all addresses are set in agent.toml");
+        if !sources.any(|source| *source == ValueSource::Metadata) {
+            return Outcome::Idle("all addresses are set in agent.toml");
         }
         let mut known = self.known.clone();
-        let result = ask_addresses(&self.sources, &mut known).await;
+        let result = refresh_addresses(&self.sources, &mut known).await;
         if known != self.known {
             tracing::info!(?known, "node addresses changed");
             self.known.clone_from(&known);
-            self.cluster.report(|report| report.addresses = known);
+            self.cluster.update_report(|report| report.addresses = known);
         }
         result.map_or_else(Outcome::Failed, |()| Outcome::Done)
     }
@@ -125,14 +125,14 @@ impl Reconcile for InstanceLoop {
     const NAME: &'static str = "instance";
 
     async fn reconcile(&mut self, _: Activation) -> Outcome {
-        if self.source != Some(Fact::Metadata) || self.known.is_some() {
-            return Outcome::Inert("the instance is already known or not required");
+        if self.source != Some(ValueSource::Metadata) || self.known.is_some() {
+            return Outcome::Idle("the instance is already known or not required");
         }
-        match ask_instance().await {
+        match fetch_instance().await {
             Ok(name) => {
                 tracing::info!(%name, "identified the EC2 instance");
                 self.known = Some(name.clone());
-                self.cluster.report(|report| report.instance = Some(name));
+                self.cluster.update_report(|report| report.instance = Some(name));
                 Outcome::Done
             }
             Err(error) => Outcome::Failed(error),

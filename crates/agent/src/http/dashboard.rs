@@ -8,13 +8,13 @@ use std::time::Duration;
 
 use async_trait::async_trait;
 use axum::Router;
-use hafleet_api::call::{Answer, caller};
+use hafleet_api::call::{RpcResult, caller};
 use hafleet_api::convert::timestamp;
 use hafleet_api::{Failure, Gated, Relayed, v1};
 use hafleet_dashboard::{
-    Cache, Connect, Connection, Door, Host, Person, Session, connection, link, new_secret,
+    Cache, Connector, Connection, Authenticator, SessionProvider, DashboardUser, Session, connection, login_path, new_secret,
 };
-use hafleet_identity::{Caller, Credentials, Visitor};
+use hafleet_identity::{Caller, Credentials, HttpPeer};
 use hafleet_model::Digest;
 use hafleet_state::Fleet;
 use jiff::Timestamp;
@@ -26,14 +26,14 @@ use tower::ServiceExt as _;
 
 use crate::config::HttpConfig;
 use crate::ports::Port;
-use crate::request_limits::Guarded;
+use crate::request_limits::GuardedService;
 
-const GOOD: Duration = Duration::from_secs(300);
+const LINK_TTL: Duration = Duration::from_secs(300);
 /// The limit on pending links, and the session count at which idle sessions are evicted.
-const MOST: usize = 1_000;
+const MAX_ENTRIES: usize = 1_000;
 
 /// The agent's gRPC services, including authorization and request limits.
-pub(crate) type Services = Guarded<Gated<Relayed<Routes>>>;
+pub(crate) type Services = GuardedService<Gated<Relayed<Routes>>>;
 
 /// The pending one-time login links.
 #[derive(Clone)]
@@ -41,13 +41,13 @@ pub(crate) struct Logins {
     /// The dashboard's base URL.
     base: String,
     port: Port,
-    waiting: Arc<Mutex<Vec<Login>>>,
+    pending: Arc<Mutex<Vec<Login>>>,
 }
 
 struct Login {
     secret: Digest,
     caller: Caller,
-    until: Instant,
+    expires_at: Instant,
 }
 
 impl Logins {
@@ -63,7 +63,7 @@ impl Logins {
         Some(Self {
             base: format!("{scheme}://{socket_address}"),
             port: port.clone(),
-            waiting: Arc::default(),
+            pending: Arc::default(),
         })
     }
 
@@ -72,33 +72,33 @@ impl Logins {
     /// # Errors
     /// Fails if the dashboard's port is not bound. Another process on that port could capture the link and use it
     /// later.
-    pub(crate) fn invite(&self, caller: Caller) -> Result<(String, Duration), String> {
-        if let Some(problem) = self.port.problem() {
+    pub(crate) fn create_link(&self, caller: Caller) -> Result<(String, Duration), String> {
+        if let Some(problem) = self.port.bind_error() {
             return Err(problem);
         }
         let (secret, digest) = new_secret();
-        let mut pending = self.waiting();
-        if pending.len() >= MOST {
+        let mut pending = self.lock_pending();
+        if pending.len() >= MAX_ENTRIES {
             pending.remove(0);
         }
         pending.push(Login {
             secret: digest,
             caller,
-            until: Instant::now() + GOOD,
+            expires_at: Instant::now() + LINK_TTL,
         });
-        Ok((format!("{}{}", self.base, link(&secret)), GOOD))
+        Ok((format!("{}{}", self.base, login_path(&secret)), LINK_TTL))
     }
 
-    fn take(&self, secret: Digest) -> Option<Caller> {
-        let mut pending = self.waiting();
+    fn redeem(&self, secret: Digest) -> Option<Caller> {
+        let mut pending = self.lock_pending();
         let index = pending.iter().position(|login| login.secret == secret)?;
         Some(pending.remove(index).caller)
     }
 
-    fn waiting(&self) -> MutexGuard<'_, Vec<Login>> {
-        let mut pending = self.waiting.lock();
+    fn lock_pending(&self) -> MutexGuard<'_, Vec<Login>> {
+        let mut pending = self.pending.lock();
         let now = Instant::now();
-        pending.retain(|login| login.until > now);
+        pending.retain(|login| login.expires_at > now);
         pending
     }
 }
@@ -110,40 +110,40 @@ pub(super) fn router(
     credentials: Arc<Credentials>,
     services: Services,
 ) -> Router {
-    let host = Team {
+    let host = SessionStore {
         logins,
         credentials,
         services,
         cache: Arc::default(),
-        people: Mutex::default(),
+        sessions: Mutex::default(),
     };
-    let authenticator = Door::new(Arc::new(host), config.tls);
+    let authenticator = Authenticator::new(Arc::new(host), config.tls);
     hafleet_dashboard::router(Arc::new(authenticator))
 }
 
 /// The sessions of all dashboard users.
-struct Team {
+struct SessionStore {
     logins: Logins,
     credentials: Arc<Credentials>,
     services: Services,
     cache: Arc<Cache>,
     /// Sessions by certificate digest and client address.
-    people: Mutex<HashMap<(Digest, IpAddr), Arc<Session>>>,
+    sessions: Mutex<HashMap<(Digest, IpAddr), Arc<Session>>>,
 }
 
-impl Team {
+impl SessionStore {
     fn session(&self, caller: &Caller) -> Option<Arc<Session>> {
-        let user = Person::of(&caller.identity)?;
+        let user = DashboardUser::from_identity(&caller.identity)?;
         let certificate = Digest::of(&caller.certificate);
-        let mut sessions = self.people.lock();
-        if sessions.len() >= MOST {
+        let mut sessions = self.sessions.lock();
+        if sessions.len() >= MAX_ENTRIES {
             sessions.retain(|_, session| Arc::strong_count(session) > 1);
         }
         let session = sessions.entry((certificate, caller.remote.ip()));
         let session = session.or_insert_with(|| {
-            let connector = InName {
+            let connector = UserConnector {
                 caller: caller.clone(),
-                good_at: Mutex::default(),
+                verified_at: Mutex::default(),
                 credentials: Arc::clone(&self.credentials),
                 services: self.services.clone(),
             };
@@ -153,42 +153,42 @@ impl Team {
     }
 }
 
-impl Host for Team {
-    fn enter(&self, secret: Digest, client: &Visitor) -> Option<Arc<Session>> {
-        let caller = self.logins.take(secret)?;
+impl SessionProvider for SessionStore {
+    fn redeem_link(&self, secret: Digest, client: &HttpPeer) -> Option<Arc<Session>> {
+        let caller = self.logins.redeem(secret)?;
         self.session(&Caller {
             remote: client.remote,
             ..caller
         })
     }
 
-    fn know(&self, client: &Visitor) -> Option<Arc<Session>> {
+    fn certificate_session(&self, client: &HttpPeer) -> Option<Arc<Session>> {
         self.session(client.caller.as_ref()?)
     }
 
-    fn advice(&self) -> &'static str {
+    fn login_hint(&self) -> &'static str {
         "run `hafleet dashboard login` and open the link that it prints, or present a client certificate of the fleet"
     }
 
-    fn silence(&self) -> &'static str {
+    fn offline_message(&self) -> &'static str {
         "This agent is not responding. Open the dashboard on another node, or run `hafleet status`."
     }
 }
 
 /// How long a successful certificate check is cached, because a page makes several calls concurrently.
-const CHECKED_FOR: Duration = Duration::from_secs(1);
+const VERIFICATION_TTL: Duration = Duration::from_secs(1);
 
 /// Connects to the agent's services in-process, with a user's identity.
-struct InName {
+struct UserConnector {
     caller: Caller,
     /// The time of the last successful certificate check.
-    good_at: Mutex<Option<Instant>>,
+    verified_at: Mutex<Option<Instant>>,
     credentials: Arc<Credentials>,
     services: Services,
 }
 
 #[async_trait]
-impl Connect for InName {
+impl Connector for UserConnector {
     async fn connect(&self) -> Result<Connection, String> {
         let caller = self.caller.clone();
         let services = self.services.clone();
@@ -199,16 +199,16 @@ impl Connect for InName {
         Ok(connection(services))
     }
 
-    fn is_for_all(&self) -> bool {
+    fn is_cache_shared(&self) -> bool {
         true
     }
 
-    fn ended(&self) -> Option<String> {
-        let mut verified_at = self.good_at.lock();
-        if verified_at.is_some_and(|at| at.elapsed() < CHECKED_FOR) {
+    fn denial_reason(&self) -> Option<String> {
+        let mut verified_at = self.verified_at.lock();
+        if verified_at.is_some_and(|at| at.elapsed() < VERIFICATION_TTL) {
             return None;
         }
-        let identity = self.credentials.vouch_for_person(&self.caller.certificate);
+        let identity = self.credentials.verify_user_certificate(&self.caller.certificate);
         *verified_at = identity.is_ok().then(Instant::now);
         let rejection = identity.err()?;
         Some(format!("your certificate: {rejection}; {}", rejection.remedy()))
@@ -220,10 +220,10 @@ pub(crate) async fn log_in(
     fleet: &Fleet,
     logins: &Option<Logins>,
     request: Request<v1::CreateLoginRequest>,
-) -> Answer<v1::CreateLoginResponse> {
+) -> RpcResult<v1::CreateLoginResponse> {
     let disabled = || Failure::NoDashboard(fleet.node.clone());
     let logins = logins.as_ref().ok_or_else(disabled)?;
-    let result = logins.invite(caller(&request)?.clone());
+    let result = logins.create_link(caller(&request)?.clone());
     let (url, ttl) = result.map_err(|problem| {
         Failure::Busy(format!(
             "node {} cannot serve its dashboard ({problem}); run `hafleet dashboard` to serve it locally",
@@ -238,7 +238,7 @@ pub(crate) async fn log_in(
 
 #[cfg(test)]
 mod tests {
-    use hafleet_identity::{Identity, PersonName, Principal, Role};
+    use hafleet_identity::{Identity, UserName, Principal, Role};
 
     use super::*;
     use crate::ports::Ports;
@@ -246,12 +246,12 @@ mod tests {
     fn ada() -> Caller {
         let identity = Identity {
             fleet: "shop".parse().unwrap(),
-            principal: Principal::Person {
-                name: PersonName::new("ada").unwrap(),
+            principal: Principal::User {
+                name: UserName::new("ada").unwrap(),
                 role: Role::Viewer,
             },
         };
-        Caller::vouched(
+        Caller::delegated(
             identity,
             Vec::new().into(),
             "192.0.2.9:40000".parse().unwrap(),
@@ -273,11 +273,11 @@ mod tests {
             let secret = url.strip_prefix("https://192.0.2.1:7443/enter/").unwrap();
             Digest::of(secret.as_bytes())
         };
-        let (first, ttl) = logins.invite(ada()).unwrap();
-        assert_eq!(logins.take(secret(&first)), Some(ada()));
-        assert_eq!(logins.take(secret(&first)), None);
-        let (late, _) = logins.invite(ada()).unwrap();
+        let (first, ttl) = logins.create_link(ada()).unwrap();
+        assert_eq!(logins.redeem(secret(&first)), Some(ada()));
+        assert_eq!(logins.redeem(secret(&first)), None);
+        let (late, _) = logins.create_link(ada()).unwrap();
         tokio::time::advance(ttl).await;
-        assert_eq!(logins.take(secret(&late)), None);
+        assert_eq!(logins.redeem(secret(&late)), None);
     }
 }

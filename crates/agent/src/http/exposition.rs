@@ -14,7 +14,7 @@ pub(crate) enum Format {
 
 impl Format {
     /// Selects OpenMetrics if the `Accept` header lists it.
-    pub(crate) fn accepted(headers: &HeaderMap) -> Self {
+    pub(crate) fn negotiate(headers: &HeaderMap) -> Self {
         let accepted = headers.get_all(header::ACCEPT).iter();
         let mut accepted = accepted.filter_map(|value| value.to_str().ok());
         match accepted.any(|value| value.contains("application/openmetrics-text")) {
@@ -33,7 +33,7 @@ impl Format {
 
 /// The type of a metric family.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Kind {
+pub(crate) enum MetricType {
     /// A value that only increases until a restart. Its name ends in `_total`.
     Counter,
     Gauge,
@@ -43,46 +43,46 @@ pub(crate) enum Kind {
 
 /// A filter on metric family names.
 #[derive(Debug, Clone, Default)]
-pub(crate) struct Selection {
+pub(crate) struct FamilyFilter {
     /// Whether each explicitly named family is included.
-    named: BTreeMap<String, bool>,
+    rules: BTreeMap<String, bool>,
     /// Whether families without a rule are excluded.
-    is_list: bool,
+    is_allow_list: bool,
 }
 
-impl Selection {
+impl FamilyFilter {
     /// Includes `name`, or excludes it if it starts with `-`. Any inclusion turns the filter into an allow list.
-    pub(crate) fn read(&mut self, name: &str) {
+    pub(crate) fn add_rule(&mut self, name: &str) {
         let (name, is_included) = match name.strip_prefix('-') {
             Some(name) => (name, false),
             None => (name, true),
         };
         if !name.is_empty() {
-            self.is_list |= is_included;
-            self.named.insert(name.to_owned(), is_included);
+            self.is_allow_list |= is_included;
+            self.rules.insert(name.to_owned(), is_included);
         }
     }
 
-    pub(crate) fn has(&self, name: &str) -> bool {
-        self.named.get(name).copied().unwrap_or(!self.is_list)
+    pub(crate) fn includes(&self, name: &str) -> bool {
+        self.rules.get(name).copied().unwrap_or(!self.is_allow_list)
     }
 }
 
 /// The size of a response chunk in bytes. Thousands of servers produce megabytes, and the allocator would retain a
 /// single buffer of that size.
-const PART: usize = 64 * 1024;
+const CHUNK_SIZE: usize = 64 * 1024;
 
 /// A metrics response under construction. The samples of a family must be written consecutively.
 pub(crate) struct Exposition {
     format: Format,
     /// The encoded labels that all samples share.
     labels: String,
-    parts: Vec<String>,
+    chunks: Vec<String>,
     text: String,
     family: String,
-    selection: Selection,
+    selection: FamilyFilter,
     /// Whether the current family passes the filter.
-    is_told: bool,
+    is_included: bool,
 }
 
 /// Pre-encoded labels, for reuse across many samples.
@@ -94,38 +94,38 @@ impl Exposition {
     pub(crate) fn new(format: Format, labels: &[(&str, String)]) -> Self {
         let mut encoded = String::new();
         for (name, value) in labels {
-            label(&mut encoded, name, value);
+            push_label(&mut encoded, name, value);
         }
         Self {
             format,
             labels: encoded,
-            parts: Vec::new(),
-            text: String::with_capacity(PART),
+            chunks: Vec::new(),
+            text: String::with_capacity(CHUNK_SIZE),
             family: String::new(),
-            selection: Selection::default(),
-            is_told: true,
+            selection: FamilyFilter::default(),
+            is_included: true,
         }
     }
 
     /// Sets the filter for subsequent families.
-    pub(crate) fn select(&mut self, selection: Selection) {
+    pub(crate) fn set_filter(&mut self, selection: FamilyFilter) {
         self.selection = selection;
     }
 
-    pub(crate) fn family(&mut self, name: &str, kind: Kind, help: &str) -> &mut Self {
-        self.is_told = self.selection.has(name);
-        if !self.is_told {
+    pub(crate) fn family(&mut self, name: &str, kind: MetricType, help: &str) -> &mut Self {
+        self.is_included = self.selection.includes(name);
+        if !self.is_included {
             return self;
         }
         let family_name = match (self.format, kind) {
-            (Format::OpenMetrics, Kind::Counter) => name.strip_suffix("_total").unwrap_or(name),
+            (Format::OpenMetrics, MetricType::Counter) => name.strip_suffix("_total").unwrap_or(name),
             _ => name,
         };
         let kind = match kind {
-            Kind::Counter => "counter",
-            Kind::Gauge => "gauge",
-            Kind::Unknown if self.format == Format::OpenMetrics => "unknown",
-            Kind::Unknown => "untyped",
+            MetricType::Counter => "counter",
+            MetricType::Gauge => "gauge",
+            MetricType::Unknown if self.format == Format::OpenMetrics => "unknown",
+            MetricType::Unknown => "untyped",
         };
         // Writing to a `String` cannot fail.
         let _ = writeln!(self.text, "# HELP {family_name} {help}\n# TYPE {family_name} {kind}");
@@ -137,36 +137,36 @@ impl Exposition {
     pub(crate) fn labels(&self, labels: &[(&str, &str)]) -> Labels {
         let mut encoded = self.labels.clone();
         for (name, value) in labels {
-            label(&mut encoded, name, value);
+            push_label(&mut encoded, name, value);
         }
         Labels(encoded)
     }
 
     /// Writes a sample of the current family.
-    pub(crate) fn figure(&mut self, labels: &[(&str, &str)], value: impl Display) -> &mut Self {
+    pub(crate) fn sample(&mut self, labels: &[(&str, &str)], value: impl Display) -> &mut Self {
         let labels = self.labels(labels);
-        self.figure_with(&labels, &[], &value.to_string())
+        self.sample_with(&labels, &[], &value.to_string())
     }
 
     /// Writes a sample with pre-encoded `labels`, `extra` labels and a formatted value.
-    pub(crate) fn figure_with(
+    pub(crate) fn sample_with(
         &mut self,
         labels: &Labels,
         extra: &[(&str, &str)],
         number: &str,
     ) -> &mut Self {
-        if !self.is_told {
+        if !self.is_included {
             return self;
         }
-        if self.text.len() > PART - PART / 16 {
-            let chunk = std::mem::replace(&mut self.text, String::with_capacity(PART));
-            self.parts.push(chunk);
+        if self.text.len() > CHUNK_SIZE - CHUNK_SIZE / 16 {
+            let chunk = std::mem::replace(&mut self.text, String::with_capacity(CHUNK_SIZE));
+            self.chunks.push(chunk);
         }
         self.text.push_str(&self.family);
         self.text.push('{');
         self.text.push_str(&labels.0);
         for (name, value) in extra {
-            label(&mut self.text, name, value);
+            push_label(&mut self.text, name, value);
         }
         self.text.push_str("} ");
         self.text.push_str(number);
@@ -179,13 +179,13 @@ impl Exposition {
         if self.format == Format::OpenMetrics {
             self.text.push_str("# EOF\n");
         }
-        self.parts.push(self.text);
-        self.parts
+        self.chunks.push(self.text);
+        self.chunks
     }
 }
 
 /// Appends `name="value"` to the labels at the end of `text`, escaping the value.
-fn label(text: &mut String, name: &str, value: &str) {
+fn push_label(text: &mut String, name: &str, value: &str) {
     if text.ends_with('"') {
         text.push(',');
     }
@@ -212,10 +212,10 @@ mod tests {
 
     fn page(format: Format) -> String {
         let mut page = Exposition::new(format, &[("node", "lb1".to_owned())]);
-        page.family("hafleet_applies_total", Kind::Counter, "Changes.")
-            .figure(&[("change", "a \"b\"\\\n")], 3);
-        page.family("hafleet_term", Kind::Gauge, "The term.")
-            .figure(&[], 4);
+        page.family("hafleet_applies_total", MetricType::Counter, "Changes.")
+            .sample(&[("change", "a \"b\"\\\n")], 3);
+        page.family("hafleet_term", MetricType::Gauge, "The term.")
+            .sample(&[], 4);
         page.finish().concat()
     }
 

@@ -7,10 +7,10 @@ use std::time::Duration;
 use hafleet_haproxy::Inspector;
 use hafleet_query::{ProcessInfo, Row, RowKind, Statistics};
 
-use super::exposition::{Exposition, Kind, Labels};
+use super::exposition::{Exposition, MetricType, Labels};
 use super::names::{CHECK_STATES, COLUMNS, KINDS, PROCESS, RESPONSES, SERVER_STATES};
-use super::selection::{Scope, Wanted};
-use Kind::{Counter, Gauge};
+use super::selection::{Scope, ScrapeFilter};
+use MetricType::{Counter, Gauge};
 
 /// The backend metrics that count servers by state and by check result. They require server rows.
 const AGGREGATES: [&str; 2] = [
@@ -29,14 +29,14 @@ fn states(kind: RowKind) -> (&'static str, &'static [&'static str]) {
 }
 
 /// Writes the metrics that `filter` selects. Writes nothing if HAProxy is down or unresponsive.
-pub(super) async fn tell(inspector: &Inspector, filter: &Wanted, exposition: &mut Exposition) {
-    exposition.select(filter.selection.clone());
+pub(super) async fn write_metrics(inspector: &Inspector, filter: &ScrapeFilter, exposition: &mut Exposition) {
+    exposition.set_filter(filter.selection.clone());
     let is_needed = |kind: &RowKind| {
-        filter.has(Scope::Rows(*kind)) || (*kind == RowKind::Server && has_aggregates(filter))
+        filter.has_scope(Scope::Rows(*kind)) || (*kind == RowKind::Server && has_aggregates(filter))
     };
     let kinds = KINDS.into_iter().filter(is_needed);
     let mask = kinds.map(RowKind::mask).sum();
-    let output = match inspector.words(mask, filter.has(Scope::Global)).await {
+    let output = match inspector.raw_stats(mask, filter.has_scope(Scope::Global)).await {
         Ok(Some(output)) => output,
         Ok(None) => return,
         Err(error) => {
@@ -44,41 +44,41 @@ pub(super) async fn tell(inspector: &Inspector, filter: &Wanted, exposition: &mu
             return;
         }
     };
-    if filter.has(Scope::Global) {
-        process(exposition, &ProcessInfo::parse(&output.info));
+    if filter.has_scope(Scope::Global) {
+        write_process(exposition, &ProcessInfo::parse(&output.info));
     }
-    if filter.has(Scope::StickTables) {
+    if filter.has_scope(Scope::StickTables) {
         match inspector.stick_tables().await {
-            Ok(headers) => stick_tables(exposition, &headers),
+            Ok(headers) => write_stick_tables(exposition, &headers),
             Err(error) => tracing::debug!(%error, "failed to read HAProxy stick tables"),
         }
     }
     if let Ok(statistics) = Statistics::parse(&output.stat) {
-        hafleet_kit::occupy(|| rows(exposition, &statistics, filter));
+        hafleet_kit::block_in_place(|| write_rows(exposition, &statistics, filter));
     }
 }
 
-fn has_aggregates(filter: &Wanted) -> bool {
-    let has = |name: &&str| filter.selection.has(name);
-    filter.has(Scope::Rows(RowKind::Backend)) && AGGREGATES.iter().any(has)
+fn has_aggregates(filter: &ScrapeFilter) -> bool {
+    let has = |name: &&str| filter.selection.includes(name);
+    filter.has_scope(Scope::Rows(RowKind::Backend)) && AGGREGATES.iter().any(has)
 }
 
-fn process(exposition: &mut Exposition, info: &ProcessInfo) {
+fn write_process(exposition: &mut Exposition, info: &ProcessInfo) {
     for (name, metric, kind) in PROCESS {
         if let Some(value) = info.number(name) {
             exposition.family(metric, *kind, &format!("The {name} field of HAProxy's `show info`."))
-                .figure(&[], value);
+                .sample(&[], value);
         }
     }
     // HAProxy's own node name is omitted, because every sample has a `node` label.
     if let Some((_, version)) = info.fields().find(|(field, _)| *field == "Build info") {
         exposition.family("haproxy_process_build_info", Gauge, "Always 1. The label gives the HAProxy version.")
-            .figure(&[("version", version)], 1);
+            .sample(&[("version", version)], 1);
     }
 }
 
 /// Writes stick table metrics from lines such as `# table: app, type: ip, size:1024, used:0`.
-fn stick_tables(exposition: &mut Exposition, headers: &str) {
+fn write_stick_tables(exposition: &mut Exposition, headers: &str) {
     let metrics = [
         (
             "haproxy_sticktable_size",
@@ -112,38 +112,38 @@ fn stick_tables(exposition: &mut Exposition, headers: &str) {
             if let (Some(table), Some(kind), Some(number)) =
                 (value("table"), value("type"), value(field))
             {
-                exposition.figure(&[("name", table), ("type", kind)], number);
+                exposition.sample(&[("name", table), ("type", kind)], number);
             }
         }
     }
 }
 
 /// A row with its encoded proxy, server or listener labels.
-type Named<'s> = (Row<'s>, Labels);
+type LabeledRow<'s> = (Row<'s>, Labels);
 
-fn rows(exposition: &mut Exposition, statistics: &Statistics, filter: &Wanted) {
+fn write_rows(exposition: &mut Exposition, statistics: &Statistics, filter: &ScrapeFilter) {
     for (index, kind) in KINDS.into_iter().enumerate() {
-        if filter.has(Scope::Rows(kind)) {
+        if filter.has_scope(Scope::Rows(kind)) {
             let is_shown = |row: &Row<'_>| {
-                filter.has_maintained || kind != RowKind::Server || state(*row) != "MAINT"
+                filter.includes_maintenance || kind != RowKind::Server || state(*row) != "MAINT"
             };
-            let rows = statistics.of(kind).filter(is_shown);
-            let rows: Vec<_> = rows.map(|row| named(exposition, row)).collect();
-            of_kind(exposition, statistics, index, &rows);
-            if filter.has_extra_counters {
-                extra_counters(exposition, statistics, kind, &rows);
+            let rows = statistics.rows_of_kind(kind).filter(is_shown);
+            let rows: Vec<_> = rows.map(|row| with_labels(exposition, row)).collect();
+            write_row_kind(exposition, statistics, index, &rows);
+            if filter.includes_extra_counters {
+                write_extra_counters(exposition, statistics, kind, &rows);
             }
         }
         if kind == RowKind::Server && has_aggregates(filter) {
-            aggregates(exposition, statistics);
+            write_aggregates(exposition, statistics);
         }
     }
 }
 
 /// Writes the metrics of `rows`, which are all of kind `KINDS[index]`.
-fn of_kind(exposition: &mut Exposition, statistics: &Statistics, index: usize, rows: &[Named<'_>]) {
+fn write_row_kind(exposition: &mut Exposition, statistics: &Statistics, index: usize, rows: &[LabeledRow<'_>]) {
     let kind = KINDS[index];
-    status(exposition, kind, rows);
+    write_status(exposition, kind, rows);
     if rows.is_empty() {
         return;
     }
@@ -158,29 +158,29 @@ fn of_kind(exposition: &mut Exposition, statistics: &Statistics, index: usize, r
             match (number(*row, position), column.is_ms) {
                 (None, _) => continue,
                 (Some(value), false) | (Some(value @ "0"), true) => {
-                    exposition.figure_with(labels, &[], value)
+                    exposition.sample_with(labels, &[], value)
                 }
                 (Some(value), true) => {
                     let milliseconds = value.parse().unwrap_or_default();
                     let seconds = Duration::from_millis(milliseconds).as_secs_f64();
-                    exposition.figure_with(labels, &[], &seconds.to_string())
+                    exposition.sample_with(labels, &[], &seconds.to_string())
                 }
             };
         }
     }
-    responses(exposition, kind, statistics, rows);
+    write_responses(exposition, kind, statistics, rows);
     if kind == RowKind::Server {
-        checks(exposition, statistics, rows);
+        write_check_status(exposition, statistics, rows);
     }
 }
 
 /// Writes the counters of HAProxy's modules. Their columns follow the `-` column and start with the module name, as in
 /// `h2_headers_rcvd`.
-fn extra_counters(
+fn write_extra_counters(
     exposition: &mut Exposition,
     statistics: &Statistics,
     kind: RowKind,
-    rows: &[Named<'_>],
+    rows: &[LabeledRow<'_>],
 ) {
     let kind = match kind {
         RowKind::Frontend => "frontend",
@@ -200,10 +200,10 @@ fn extra_counters(
         }
         let module = name.split('_').next().unwrap_or_default();
         let help = format!("The {name} column of HAProxy's `show stat`.");
-        exposition.family(&format!("haproxy_{kind}_{name}"), Kind::Unknown, &help);
+        exposition.family(&format!("haproxy_{kind}_{name}"), MetricType::Unknown, &help);
         for (row, labels) in rows {
             if let Some(value) = number(*row, position) {
-                exposition.figure_with(labels, &[("mod", module)], value);
+                exposition.sample_with(labels, &[("mod", module)], value);
             }
         }
     }
@@ -211,13 +211,13 @@ fn extra_counters(
 
 /// Returns the text of a column if it is an integer.
 fn number<'s>(row: Row<'s>, position: usize) -> Option<&'s str> {
-    row.at(position).filter(|text| {
+    row.field_at(position).filter(|text| {
         let digits = text.strip_prefix('-').unwrap_or(text);
         !digits.is_empty() && digits.bytes().all(|byte| byte.is_ascii_digit())
     })
 }
 
-fn named<'s>(exposition: &Exposition, row: Row<'s>) -> Named<'s> {
+fn with_labels<'s>(exposition: &Exposition, row: Row<'s>) -> LabeledRow<'s> {
     let mut labels = vec![("proxy", row.proxy())];
     match row.kind() {
         RowKind::Server => labels.push(("server", row.service())),
@@ -239,43 +239,43 @@ fn state<'s>(row: Row<'s>) -> &'s str {
 }
 
 /// Writes one sample per state: 1 for the current state and 0 for the others.
-fn status(exposition: &mut Exposition, kind: RowKind, rows: &[Named<'_>]) {
+fn write_status(exposition: &mut Exposition, kind: RowKind, rows: &[LabeledRow<'_>]) {
     let (metric, states) = states(kind);
     exposition.family(metric, Gauge, "1 for the current state, 0 for the other states.");
     for (row, labels) in rows {
         let current = state(*row);
         for state in states {
             let number = if *state == current { "1" } else { "0" };
-            exposition.figure_with(labels, &[("state", state)], number);
+            exposition.sample_with(labels, &[("state", state)], number);
         }
     }
 }
 
 /// Returns a server's last check result, without the `*` that marks a check in progress.
-fn result<'s>(row: Row<'s>, position: Option<usize>) -> &'s str {
-    let result = position.and_then(|position| row.at(position)).unwrap_or_default();
+fn check_result<'s>(row: Row<'s>, position: Option<usize>) -> &'s str {
+    let result = position.and_then(|position| row.field_at(position)).unwrap_or_default();
     result.trim_start_matches("* ")
 }
 
-fn checks(exposition: &mut Exposition, statistics: &Statistics, servers: &[Named<'_>]) {
+fn write_check_status(exposition: &mut Exposition, statistics: &Statistics, servers: &[LabeledRow<'_>]) {
     let position = statistics.column("check_status");
     let help = "1 for the result of the server's last health check. Other results are omitted.";
     exposition.family("haproxy_server_check_status", Gauge, help);
     for (row, labels) in servers {
-        let result = result(*row, position);
+        let result = check_result(*row, position);
         if !result.is_empty() {
-            exposition.figure_with(labels, &[("state", result)], "1");
+            exposition.sample_with(labels, &[("state", result)], "1");
         }
     }
 }
 
-fn aggregates(exposition: &mut Exposition, statistics: &Statistics) {
+fn write_aggregates(exposition: &mut Exposition, statistics: &Statistics) {
     let position = statistics.column("check_status");
     // The state and last check result of each server, by backend.
     let mut backends: BTreeMap<&str, Vec<[&str; 2]>> = BTreeMap::new();
-    for row in statistics.of(RowKind::Server) {
+    for row in statistics.rows_of_kind(RowKind::Server) {
         let servers = backends.entry(row.proxy()).or_default();
-        servers.push([state(row), result(row, position)]);
+        servers.push([state(row), check_result(row, position)]);
     }
     if backends.is_empty() {
         return;
@@ -288,7 +288,7 @@ fn aggregates(exposition: &mut Exposition, statistics: &Statistics) {
                     .iter()
                     .filter(|server| server[field] == *state)
                     .count();
-                exposition.figure(&[("proxy", backend), ("state", state)], number);
+                exposition.sample(&[("proxy", backend), ("state", state)], number);
             }
         }
     };
@@ -298,7 +298,7 @@ fn aggregates(exposition: &mut Exposition, statistics: &Statistics) {
     count(AGGREGATES[1], help, &CHECK_STATES, 1);
 }
 
-fn responses(exposition: &mut Exposition, kind: RowKind, statistics: &Statistics, rows: &[Named<'_>]) {
+fn write_responses(exposition: &mut Exposition, kind: RowKind, statistics: &Statistics, rows: &[LabeledRow<'_>]) {
     let metric = match kind {
         RowKind::Frontend => "haproxy_frontend_http_responses_total",
         RowKind::Backend => "haproxy_backend_http_responses_total",
@@ -311,7 +311,7 @@ fn responses(exposition: &mut Exposition, kind: RowKind, statistics: &Statistics
     for (row, labels) in rows {
         for (position, code) in &positions {
             if let Some(value) = position.and_then(|position| number(*row, position)) {
-                exposition.figure_with(labels, &[("code", code)], value);
+                exposition.sample_with(labels, &[("code", code)], value);
             }
         }
     }
@@ -326,18 +326,18 @@ mod tests {
         web,FRONTEND,3,40,OPEN,,39,0,,7,\napp,s1,1,20,UP 1/3,12,19,2,,,\napp,s2,0,0,no check,,,2,,,\n\
         app,s3,0,0,MAINT (via app/s1),,,2,,,\napp,BACKEND,1,20,UP,12,19,1,,,\n";
 
-    fn told(query: &str) -> Vec<String> {
+    fn scrape(query: &str) -> Vec<String> {
         let mut exposition = Exposition::new(Format::Text, &[]);
-        let filter = Wanted::read(query).unwrap();
-        exposition.select(filter.selection.clone());
-        rows(&mut exposition, &Statistics::parse(PAGE).unwrap(), &filter);
+        let filter = ScrapeFilter::parse(query).unwrap();
+        exposition.set_filter(filter.selection.clone());
+        write_rows(&mut exposition, &Statistics::parse(PAGE).unwrap(), &filter);
         let text = exposition.finish().concat();
         text.lines().map(str::to_owned).collect()
     }
 
     #[track_caller]
-    fn assert_told(query: &str, line: &str, is_exported: bool) {
-        let lines = told(query);
+    fn assert_exported(query: &str, line: &str, is_exported: bool) {
+        let lines = scrape(query);
         let is_present = lines.iter().any(|is_present| is_present.starts_with(line));
         assert_eq!(is_present, is_exported, "{line} in {lines:#?}");
     }
@@ -352,10 +352,10 @@ mod tests {
             "haproxy_server_response_time_average_seconds{proxy=\"app\",server=\"s1\"} 0.012",
             "haproxy_backend_http_responses_total{proxy=\"app\",code=\"2xx\"} 19",
         ] {
-            assert_told("", line, true);
+            assert_exported("", line, true);
         }
         let missing = "haproxy_server_http_responses_total{proxy=\"app\",server=\"s2\"";
-        assert_told("", missing, false);
+        assert_exported("", missing, false);
     }
 
     #[test]
@@ -388,7 +388,7 @@ mod tests {
             ),
             ("extra-counters", "haproxy_server_h2_streams", false),
         ] {
-            assert_told(query, line, is_exported);
+            assert_exported(query, line, is_exported);
         }
     }
 }

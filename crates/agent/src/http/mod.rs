@@ -26,14 +26,14 @@ use axum::{Json, Router};
 use futures_util::stream;
 use hafleet_api::http::is_for_loopback;
 use hafleet_api::v1::node_status::Liveness;
-use hafleet_changes::Outcomes;
-use hafleet_controllers::blocklist::controller::Blocklist;
+use hafleet_changes::RolloutOutcomes;
+use hafleet_controllers::blocklist::controller::BlocklistHandle;
 use hafleet_controllers::certificates::served::ServedCertificates;
 use hafleet_controllers::discovery::requests::DiscoveryHandle;
 use hafleet_controllers::dns::requests::DnsHandle;
 use hafleet_dataplane::LocalNode;
 use hafleet_gateways::lb_agent::read_token;
-use hafleet_identity::{ConnectionLimits, Credentials, HandshakeCounts, Visitor, Visitors};
+use hafleet_identity::{ConnectionLimits, Credentials, HandshakeCounts, HttpPeer, HttpIncoming};
 use hafleet_model::report::DataPlaneHealth;
 use hafleet_model::{Digest, with_causes};
 use hafleet_state::Fleet;
@@ -49,32 +49,32 @@ use crate::health::status::StatusSource;
 use crate::ports::Port;
 use dashboard::{Logins, Services};
 use exposition::{Exposition, Format};
-use selection::Wanted;
+use selection::ScrapeFilter;
 
 /// The handles that the HTTP handlers read.
-pub(crate) struct Sources {
+pub(crate) struct HttpHandles {
     pub(crate) fleet: Fleet,
     pub(crate) local: LocalNode,
     pub(crate) status: StatusSource,
-    pub(crate) blocklist: Blocklist,
+    pub(crate) blocklist: BlocklistHandle,
     pub(crate) served: ServedCertificates,
     pub(crate) discovery: DiscoveryHandle,
     pub(crate) dns: DnsHandle,
-    pub(crate) outcomes: Outcomes,
+    pub(crate) outcomes: RolloutOutcomes,
     pub(crate) audit: AuditLog,
     pub(crate) handshakes: Arc<HandshakeCounts>,
     pub(crate) logins: Option<Logins>,
 }
 
-struct Pages {
-    handles: Sources,
+struct HttpState {
+    handles: HttpHandles,
     config: HttpConfig,
 }
 
 /// Serves HTTP until `stop` is cancelled.
 pub(crate) async fn serve(
     listening: Option<(HttpConfig, Port)>,
-    handles: Sources,
+    handles: HttpHandles,
     credentials: Arc<Credentials>,
     services: Services,
     limits: ConnectionLimits,
@@ -86,26 +86,26 @@ pub(crate) async fn serve(
     };
     let listener = port.listen().await;
     let tls = config.tls.then_some(&credentials);
-    let acceptor = Visitors::listen(listener, tls.map(Arc::as_ref), limits, None);
+    let acceptor = HttpIncoming::listen(listener, tls.map(Arc::as_ref), limits, None);
     let acceptor = acceptor.map_err(|error| with_causes(&error))?;
     tracing::info!(address = %config.listen, tls = config.tls, "listening for HTTP");
     let dashboard_router = handles.logins.clone();
     let dashboard_router = dashboard_router
         .map(|logins| dashboard::router(&config, logins, Arc::clone(&credentials), services));
-    let monitoring_router = router(Pages { handles, config });
+    let monitoring_router = router(HttpState { handles, config });
     let router = monitoring_router.merge(dashboard_router.unwrap_or_default());
     hafleet_api::http::serve(acceptor, router, stop).await;
     Ok(())
 }
 
-fn router(state: Pages) -> Router {
+fn router(state: HttpState) -> Router {
     let state = Arc::new(state);
     // Metric names are so repetitive that the fastest level compresses well.
     let compression = CompressionLayer::new().quality(CompressionLevel::Fastest);
     Router::new()
         .route("/metrics", get(metrics).layer(compression))
         .route("/sd", get(targets))
-        .layer(from_fn_with_state(Arc::clone(&state), admit))
+        .layer(from_fn_with_state(Arc::clone(&state), authenticate))
         // Health probes cannot present credentials, and these responses reveal almost nothing.
         .route("/live", get(async || "alive\n"))
         .route("/ready", get(ready))
@@ -113,13 +113,13 @@ fn router(state: Pages) -> Router {
 }
 
 /// Rejects unauthenticated requests with 401.
-async fn admit(
-    State(state): State<Arc<Pages>>,
-    Extension(client): Extension<Visitor>,
+async fn authenticate(
+    State(state): State<Arc<HttpState>>,
+    Extension(client): Extension<HttpPeer>,
     request: Request,
     next: Next,
 ) -> Response {
-    match state.config.refuses(&client, request.headers()) {
+    match state.config.rejection_reason(&client, request.headers()) {
         None => next.run(request).await,
         Some(reason) => (StatusCode::UNAUTHORIZED, format!("{reason}\n")).into_response(),
     }
@@ -127,7 +127,7 @@ async fn admit(
 
 impl HttpConfig {
     /// Returns the reason to reject a request, or `None` if it is allowed.
-    fn refuses(&self, client: &Visitor, headers: &HeaderMap) -> Option<&'static str> {
+    fn rejection_reason(&self, client: &HttpPeer, headers: &HeaderMap) -> Option<&'static str> {
         if client.caller.is_some() {
             return None;
         }
@@ -138,7 +138,7 @@ impl HttpConfig {
                 Some((scheme, token)) if scheme.eq_ignore_ascii_case("bearer") => token,
                 _ => authorization,
             };
-            return self.refuses_token(Digest::of(token.trim().as_bytes()));
+            return self.token_rejection_reason(Digest::of(token.trim().as_bytes()));
         }
         let is_local = client.remote.ip().is_loopback() && self.listen.ip().is_loopback();
         let is_browser = headers.contains_key(header::ORIGIN) || !is_for_loopback(headers);
@@ -148,7 +148,7 @@ impl HttpConfig {
     }
 
     /// Returns the reason to reject a token. Errors in token files are logged, not disclosed to the client.
-    fn refuses_token(&self, presented: Digest) -> Option<&'static str> {
+    fn token_rejection_reason(&self, presented: Digest) -> Option<&'static str> {
         let mut reason = "unknown token";
         for file in &self.tokens {
             match read_token(file) {
@@ -165,7 +165,7 @@ impl HttpConfig {
 }
 
 /// Responds with 200 if HAProxy is serving a configuration and the node is not drained.
-async fn ready(State(state): State<Arc<Pages>>) -> Response {
+async fn ready(State(state): State<Arc<HttpState>>) -> Response {
     let handles = &state.handles;
     let view = handles.fleet.view();
     let Some(own) = view.member(&handles.fleet.node) else {
@@ -175,7 +175,7 @@ async fn ready(State(state): State<Arc<Pages>>) -> Response {
     let is_drained = handles
         .fleet
         .overrides
-        .holding()
+        .unexpired()
         .nodes
         .contains_key(&handles.fleet.node);
     let has_configuration = report.apply.running().is_some() || report.own_configuration.is_some();
@@ -193,7 +193,7 @@ fn unready(reason: &str) -> Response {
 }
 
 /// Lists the nodes for Prometheus HTTP service discovery. Assumes that all nodes use this node's HTTP port.
-async fn targets(State(state): State<Arc<Pages>>) -> Response {
+async fn targets(State(state): State<Arc<HttpState>>) -> Response {
     let handles = &state.handles;
     let status = handles.status.status(&handles.fleet.view());
     let port = state.config.listen.port();
@@ -214,21 +214,21 @@ async fn targets(State(state): State<Arc<Pages>>) -> Response {
 }
 
 /// Serves the agent's metrics and the selected HAProxy metrics in the negotiated format.
-async fn metrics(State(state): State<Arc<Pages>>, uri: Uri, headers: HeaderMap) -> Response {
-    let filter = match Wanted::read(uri.query().unwrap_or_default()) {
+async fn metrics(State(state): State<Arc<HttpState>>, uri: Uri, headers: HeaderMap) -> Response {
+    let filter = match ScrapeFilter::parse(uri.query().unwrap_or_default()) {
         Ok(filter) => filter,
         Err(reason) => return (StatusCode::BAD_REQUEST, format!("{reason}\n")).into_response(),
     };
     let handles = &state.handles;
-    let format = Format::accepted(&headers);
+    let format = Format::negotiate(&headers);
     let labels = [
         ("fleet", handles.fleet.name.to_string()),
         ("node", handles.fleet.node.to_string()),
     ];
     let mut exposition = Exposition::new(format, &labels);
-    fleet::tell(handles, &mut exposition);
-    fleet::clients(handles, &mut exposition).await;
-    haproxy::tell(&handles.local.renderer.inspector, &filter, &mut exposition).await;
+    fleet::write_metrics(handles, &mut exposition);
+    fleet::write_client_metrics(handles, &mut exposition).await;
+    haproxy::write_metrics(&handles.local.renderer.inspector, &filter, &mut exposition).await;
     let content_type = [(header::CONTENT_TYPE, format.content_type())];
     let chunks = exposition.finish().into_iter().map(Ok::<_, Infallible>);
     (content_type, Body::from_stream(stream::iter(chunks))).into_response()
@@ -238,15 +238,15 @@ async fn metrics(State(state): State<Arc<Pages>>, uri: Uri, headers: HeaderMap) 
 mod tests {
     use super::*;
 
-    fn visitor(remote: &str) -> Visitor {
-        Visitor {
+    fn client(remote: &str) -> HttpPeer {
+        HttpPeer {
             remote: remote.parse().unwrap(),
             caller: None,
-            user: None,
+            uid: None,
         }
     }
 
-    fn with(name: header::HeaderName, value: &str) -> HeaderMap {
+    fn single_header(name: header::HeaderName, value: &str) -> HeaderMap {
         HeaderMap::from_iter([(name, value.parse().unwrap())])
     }
 
@@ -258,17 +258,17 @@ mod tests {
             tokens: Vec::new(),
             dashboard: false,
         };
-        let local = visitor("127.0.0.1:40000");
-        assert_eq!(open.refuses(&local, &HeaderMap::new()), None);
-        let rebound = with(header::HOST, "rebound.example.com");
-        assert!(open.refuses(&local, &rebound).is_some());
+        let local = client("127.0.0.1:40000");
+        assert_eq!(open.rejection_reason(&local, &HeaderMap::new()), None);
+        let rebound = single_header(header::HOST, "rebound.example.com");
+        assert!(open.rejection_reason(&local, &rebound).is_some());
         let public = HttpConfig {
             listen: "192.0.2.1:7443".parse().unwrap(),
             tls: true,
             ..open.clone()
         };
         assert!(
-            public.refuses(&visitor("192.0.2.9:40000"), &HeaderMap::new())
+            public.rejection_reason(&client("192.0.2.9:40000"), &HeaderMap::new())
                 .is_some()
         );
 
@@ -281,21 +281,21 @@ mod tests {
             tokens: vec![file],
             ..open
         };
-        let bearer = |token: &str| with(header::AUTHORIZATION, &format!("Bearer {token}"));
+        let bearer = |token: &str| single_header(header::AUTHORIZATION, &format!("Bearer {token}"));
         let known = bearer("0123456789abcdef0123456789abcdef");
-        assert_eq!(guarded.refuses(&visitor("192.0.2.9:40000"), &known), None);
-        let bare = with(header::AUTHORIZATION, "0123456789abcdef0123456789abcdef");
-        assert_eq!(guarded.refuses(&local, &bare), None);
+        assert_eq!(guarded.rejection_reason(&client("192.0.2.9:40000"), &known), None);
+        let bare = single_header(header::AUTHORIZATION, "0123456789abcdef0123456789abcdef");
+        assert_eq!(guarded.rejection_reason(&local, &bare), None);
         assert!(
             guarded
-                .refuses(&local, &bearer("another token of the same length"))
+                .rejection_reason(&local, &bearer("another token of the same length"))
                 .is_some()
         );
-        assert!(guarded.refuses(&local, &HeaderMap::new()).is_some());
+        assert!(guarded.rejection_reason(&local, &HeaderMap::new()).is_some());
 
         let world_readable = std::os::unix::fs::PermissionsExt::from_mode(0o644);
         std::fs::set_permissions(&guarded.tokens[0], world_readable).unwrap();
-        let reason = guarded.refuses(&local, &known).unwrap();
+        let reason = guarded.rejection_reason(&local, &known).unwrap();
         assert!(reason.contains("hafleet status"), "{reason}");
     }
 }

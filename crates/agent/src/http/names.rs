@@ -2,15 +2,15 @@
 
 use hafleet_query::RowKind;
 
-use super::exposition::Kind;
-use Kind::{Counter, Gauge};
+use super::exposition::MetricType;
+use MetricType::{Counter, Gauge};
 
 /// A column of `show stat` and the metrics derived from it.
 pub(super) struct Column {
     pub(super) name: &'static str,
     /// The metric name for each of [`KINDS`], or `None` if the column does not apply.
     pub(super) figures: [Option<&'static str>; KINDS.len()],
-    pub(super) kind: Kind,
+    pub(super) kind: MetricType,
     /// Whether the value must be converted from milliseconds to seconds.
     pub(super) is_ms: bool,
 }
@@ -128,7 +128,7 @@ macro_rules! process {
     };
 }
 
-pub(super) const PROCESS: &[(&str, &str, Kind)] = process! {
+pub(super) const PROCESS: &[(&str, &str, MetricType)] = process! {
     "Nbthread" Gauge "nbthread";
     "NbThreadGroups" Gauge "nb_thread_groups";
     "Nbproc" Gauge "nbproc";

@@ -5,7 +5,7 @@ use std::collections::BTreeSet;
 
 use hafleet_query::RowKind;
 
-use super::exposition::Selection;
+use super::exposition::FamilyFilter;
 
 /// A value of the `scope` parameter.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
@@ -28,29 +28,29 @@ const SCOPES: [(&str, Scope); 6] = [
 
 /// The HAProxy metrics that a scrape requests.
 #[derive(Debug)]
-pub(super) struct Wanted {
+pub(super) struct ScrapeFilter {
     scopes: BTreeSet<Scope>,
     /// The `metrics` parameter.
-    pub(super) selection: Selection,
+    pub(super) selection: FamilyFilter,
     /// Whether servers in maintenance are included. `no-maint` clears it.
-    pub(super) has_maintained: bool,
+    pub(super) includes_maintenance: bool,
     /// Whether the counters of HAProxy's modules are included (`extra-counters`).
-    pub(super) has_extra_counters: bool,
+    pub(super) includes_extra_counters: bool,
 }
 
-impl Wanted {
+impl ScrapeFilter {
     /// Parses a query string. The default is everything except extra counters.
     ///
     /// # Errors
     /// Fails on an unknown scope, and lists the valid ones.
-    pub(super) fn read(query: &str) -> Result<Self, String> {
+    pub(super) fn parse(query: &str) -> Result<Self, String> {
         let all = || SCOPES.iter().map(|(_, scope)| *scope);
         let mut scopes = None::<BTreeSet<_>>;
         let mut filter = Self {
             scopes: BTreeSet::new(),
-            selection: Selection::default(),
-            has_maintained: true,
-            has_extra_counters: false,
+            selection: FamilyFilter::default(),
+            includes_maintenance: true,
+            includes_extra_counters: false,
         };
         for (name, value) in form_urlencoded::parse(query.as_bytes()) {
             match &*name {
@@ -62,15 +62,15 @@ impl Wanted {
                         // Resolver metrics are not exported.
                         "resolver" => {}
                         value => {
-                            scopes.insert(scope(value)?);
+                            scopes.insert(parse_scope(value)?);
                         }
                     }
                 }
                 "metrics" => value
                     .split(',')
-                    .for_each(|name| filter.selection.read(name)),
-                "no-maint" => filter.has_maintained = false,
-                "extra-counters" => filter.has_extra_counters = true,
+                    .for_each(|name| filter.selection.add_rule(name)),
+                "no-maint" => filter.includes_maintenance = false,
+                "extra-counters" => filter.includes_extra_counters = true,
                 _ => {}
             }
         }
@@ -78,12 +78,12 @@ impl Wanted {
         Ok(filter)
     }
 
-    pub(super) fn has(&self, scope: Scope) -> bool {
+    pub(super) fn has_scope(&self, scope: Scope) -> bool {
         self.scopes.contains(&scope)
     }
 }
 
-fn scope(value: &str) -> Result<Scope, String> {
+fn parse_scope(value: &str) -> Result<Scope, String> {
     let entry = SCOPES.iter().find(|(name, _)| *name == value);
     let names = || SCOPES.map(|(name, _)| name).join(", ");
     entry
@@ -96,8 +96,8 @@ mod tests {
     use super::*;
 
     fn scopes(query: &str) -> Vec<&'static str> {
-        let filter = Wanted::read(query).unwrap();
-        let scopes = SCOPES.iter().filter(|(_, scope)| filter.has(*scope));
+        let filter = ScrapeFilter::parse(query).unwrap();
+        let scopes = SCOPES.iter().filter(|(_, scope)| filter.has_scope(*scope));
         scopes.map(|(name, _)| *name).collect()
     }
 
@@ -108,15 +108,15 @@ mod tests {
         assert_eq!(scopes("scope=backend&scope=global"), ["global", "backend"]);
         assert_eq!(scopes("scope=*&scope="), [""; 0]);
         assert_eq!(scopes("scope=&scope=%73erver"), ["server"]);
-        let error = Wanted::read("scope=servers").unwrap_err();
+        let error = ScrapeFilter::parse("scope=servers").unwrap_err();
         assert!(error.contains("\"servers\"") && error.contains("sticktable"));
-        assert!(!Wanted::read("no-maint").unwrap().has_maintained);
-        assert!(Wanted::read("extra-counters").unwrap().has_extra_counters);
+        assert!(!ScrapeFilter::parse("no-maint").unwrap().includes_maintenance);
+        assert!(ScrapeFilter::parse("extra-counters").unwrap().includes_extra_counters);
     }
 
     #[test]
     fn metrics_parameter_includes_and_excludes_families() {
-        let has = |query: &str, name: &str| Wanted::read(query).unwrap().selection.has(name);
+        let has = |query: &str, name: &str| ScrapeFilter::parse(query).unwrap().selection.includes(name);
         assert!(has("metrics=-b", "a") && !has("metrics=-b", "b"));
         assert!(has("metrics=a,c", "a") && !has("metrics=a&metrics=c", "b"));
         assert!(has("metrics=a&metrics=c", "c"));

@@ -12,15 +12,15 @@ use std::time::Duration;
 use hafleet_api::convert::timestamp;
 use hafleet_api::v1::Admission;
 use hafleet_cluster::{Cluster, View};
-use hafleet_identity::{CertificateFacts, Holder, Principal};
+use hafleet_identity::{CertificateDetails, Holder, Principal};
 use hafleet_kit::file;
 use hafleet_model::{Digest, NodeId};
-use hafleet_state::{Activation, Outcome, Pace, Peer, Reconcile};
+use hafleet_state::{Activation, Outcome, Schedule, Peer, Reconcile};
 use jiff::Timestamp;
 use parking_lot::Mutex;
 use tokio::sync::watch;
 
-pub(crate) const PACE: Pace = super::revocations::PACE;
+pub(crate) const SCHEDULE: Schedule = super::revocations::SCHEDULE;
 
 /// The capacity of the record. When it is full, the oldest nodes are dropped before any user, because autoscaling keeps
 /// adding nodes.
@@ -64,7 +64,7 @@ impl Admissions {
     /// Persists that `certificate` was issued at the request of `admitted_by`, and announces it to the peers.
     pub(crate) fn record(
         &self,
-        certificate: &CertificateFacts,
+        certificate: &CertificateDetails,
         admitted_by: &Holder,
         cluster: &Cluster,
     ) -> io::Result<()> {
@@ -75,7 +75,7 @@ impl Admissions {
         self.merge(vec![Admission {
             holder: Holder::from(&identity.principal).to_path(),
             role: match &identity.principal {
-                Principal::Person { role, .. } => role.to_string(),
+                Principal::User { role, .. } => role.to_string(),
                 Principal::Node(_) => String::new(),
             },
             admitted_by: admitted_by.to_path(),
@@ -113,7 +113,7 @@ impl Admissions {
 
     fn announce(&self, cluster: &Cluster) {
         let digest = self.digest();
-        cluster.report(|report| report.admissions = digest);
+        cluster.update_report(|report| report.admissions = digest);
     }
 }
 

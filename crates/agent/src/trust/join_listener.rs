@@ -12,27 +12,27 @@ use tokio::sync::{Notify, watch};
 use tokio::time::{sleep, timeout};
 use tokio_util::sync::CancellationToken;
 
-use super::joins::{Issuing, JoinService};
+use super::joins::{Enrollment, JoinService};
 use crate::ports::Port;
 
 /// The interval between checks whether the listener is still needed.
-const LOOK: Duration = Duration::from_secs(1);
+const POLL_INTERVAL: Duration = Duration::from_secs(1);
 /// The time that the creation of a token waits for the listener to open.
-const OPENING: Duration = Duration::from_secs(3);
+const OPEN_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// A handle for opening the join listener on demand.
 #[derive(Debug)]
-pub(crate) struct Door {
+pub(crate) struct JoinListener {
     port: Port,
-    wanted: Notify,
+    open_requested: Notify,
     is_open: watch::Sender<bool>,
 }
 
-impl Door {
-    pub(crate) fn at(port: Port) -> Self {
+impl JoinListener {
+    pub(crate) fn new(port: Port) -> Self {
         Self {
             port,
-            wanted: Notify::default(),
+            open_requested: Notify::default(),
             is_open: watch::Sender::default(),
         }
     }
@@ -43,12 +43,12 @@ impl Door {
     /// Returns a message if the port is not open after [`OPEN_TIMEOUT`].
     pub(crate) async fn open(&self) -> Result<(), String> {
         let mut is_open = self.is_open.subscribe();
-        self.wanted.notify_one();
+        self.open_requested.notify_one();
         let opened = is_open.wait_for(|is_open| *is_open);
-        if timeout(OPENING, opened).await.is_ok() {
+        if timeout(OPEN_TIMEOUT, opened).await.is_ok() {
             return Ok(());
         }
-        let problem = self.port.problem();
+        let problem = self.port.bind_error();
         let problem = problem.unwrap_or_else(|| "the join port did not open".to_owned());
         Err(format!(
             "this node cannot accept join requests ({problem}); free the port, or create the token on another node"
@@ -58,22 +58,22 @@ impl Door {
 
 /// Opens and closes the listener as needed, and serves join requests until `stop` is cancelled.
 pub(crate) async fn serve(
-    enrollment: Arc<Issuing>,
+    enrollment: Arc<Enrollment>,
     limits: ConnectionLimits,
     stop: CancellationToken,
 ) -> Result<(), String> {
-    let handle = &enrollment.door;
+    let handle = &enrollment.listener;
     while !stop.is_cancelled() {
-        if !enrollment.expects_somebody() {
+        if !enrollment.accepts_joins() {
             tokio::select! {
-                () = handle.wanted.notified() => {}
+                () = handle.open_requested.notified() => {}
                 () = stop.cancelled() => {}
             }
             continue;
         }
         tokio::select! {
             listener = handle.port.listen() => serve_on(listener, &enrollment, limits.clone(), &stop).await?,
-            () = nobody_comes(&enrollment) => handle.port.give_up(),
+            () = wait_until_unneeded(&enrollment) => handle.port.clear_error(),
             () = stop.cancelled() => {}
         }
     }
@@ -81,35 +81,35 @@ pub(crate) async fn serve(
 }
 
 /// Waits until the listener is no longer needed.
-async fn nobody_comes(enrollment: &Issuing) {
-    while enrollment.expects_somebody() {
-        sleep(LOOK).await;
+async fn wait_until_unneeded(enrollment: &Enrollment) {
+    while enrollment.accepts_joins() {
+        sleep(POLL_INTERVAL).await;
     }
 }
 
 async fn serve_on(
     listener: TcpListener,
-    enrollment: &Arc<Issuing>,
+    enrollment: &Arc<Enrollment>,
     limits: ConnectionLimits,
     stop: &CancellationToken,
 ) -> Result<(), String> {
     let incoming = JoinIncoming::new(listener, &enrollment.credentials, limits)
         .map_err(|error| with_causes(&error))?;
-    let address = enrollment.issuers.config.issuer_address();
+    let address = enrollment.ca_provider.config.issuer_address();
     tracing::info!(%address, "listening for join requests");
     let advertise = |address| {
         enrollment
             .cluster
-            .report(|report| report.join_address = address);
+            .update_report(|report| report.join_address = address);
     };
     advertise(Some(address));
-    enrollment.door.is_open.send_replace(true);
+    enrollment.listener.is_open.send_replace(true);
     let shutdown = async {
         tokio::select! {
-            () = nobody_comes(enrollment) => {}
+            () = wait_until_unneeded(enrollment) => {}
             () = stop.cancelled() => {}
         }
-        enrollment.door.is_open.send_replace(false);
+        enrollment.listener.is_open.send_replace(false);
         advertise(None);
     };
     tonic::transport::Server::builder()

@@ -14,37 +14,37 @@ use hafleet_api::join::v1 as wire;
 use hafleet_api::v1::audit_record::Outcome;
 use hafleet_api::{Failure, v1};
 use hafleet_cluster::Cluster;
-use hafleet_identity::authority::CERTIFICATE_VALIDITY;
+use hafleet_identity::root_ca::CERTIFICATE_VALIDITY;
 use hafleet_identity::{
-    AuthorityError, Caller, Credentials, Holder, IssueRequest, Issuer, JoinToken, Joiner,
-    Principal, Source, certificate,
+    CaError, Caller, Credentials, Holder, IssueRequest, IntermediateCa, JoinToken, JoinPeer,
+    Principal, SourceKey, certificate,
 };
-use hafleet_kit::Rates;
+use hafleet_kit::KeyedRateLimiter;
 use hafleet_model::{Digest, FleetName, NodeId, with_causes};
 use jiff::Timestamp;
 use tonic::{Request, Response, Status};
 
 use super::admissions::Admissions;
-use super::issuer::Issuers;
-use super::join_listener::Door;
-use super::tokens::{KeptToken, TokenRefusal, Tokens};
+use super::intermediate_ca::IntermediateCaProvider;
+use super::join_listener::JoinListener;
+use super::tokens::{StoredToken, JoinTokenError, TokenStore};
 use crate::audit::AuditLog;
 use crate::config::Config;
 
 /// The lifetime of a token whose creator specifies none.
-const DEFAULT_LASTING: Duration = Duration::from_secs(15 * 60);
-const MAX_LASTING: Duration = Duration::from_secs(24 * 3600);
+const DEFAULT_TOKEN_TTL: Duration = Duration::from_secs(15 * 60);
+const MAX_TOKEN_TTL: Duration = Duration::from_secs(24 * 3600);
 /// The maximum number of IP addresses in a node's certificate.
 const MAX_ADDRESSES: usize = 16;
 /// The rate limit for invalid tokens from one source address.
-const WRONG_PER_MINUTE: NonZeroU32 = const { NonZeroU32::new(10).unwrap() };
+const MAX_INVALID_PER_MINUTE: NonZeroU32 = const { NonZeroU32::new(10).unwrap() };
 
 /// Manages this node's join tokens, and issues certificates to other nodes and to users.
-pub(crate) struct Issuing {
-    pub(crate) issuers: Issuers,
-    pub(crate) tokens: Tokens,
+pub(crate) struct Enrollment {
+    pub(crate) ca_provider: IntermediateCaProvider,
+    pub(crate) tokens: TokenStore,
     pub(crate) admissions: Admissions,
-    pub(crate) door: Door,
+    pub(crate) listener: JoinListener,
     pub(crate) credentials: Arc<Credentials>,
     pub(crate) cluster: Cluster,
     pub(crate) audit: AuditLog,
@@ -54,14 +54,14 @@ pub(crate) struct Issuing {
 ///
 /// # Errors
 /// Returns a message if the CA cannot be loaded or is not trusted.
-pub(crate) fn issuer(
+pub(crate) fn load_node_ca(
     fleet: &FleetName,
     [certificate, key]: [&Path; 2],
     credentials: &Credentials,
-) -> Result<Issuer, String> {
-    let ca = Issuer::load(fleet, certificate, key)
+) -> Result<IntermediateCa, String> {
+    let ca = IntermediateCa::load(fleet, certificate, key)
         .map_err(|error| format!("issuer: {}", with_causes(&error)))?;
-    if !credentials.vouch_for_issuer(&ca) {
+    if !credentials.trusts_intermediate_ca(&ca) {
         let file = certificate.display();
         return Err(format!(
             "issuer.certificate: {file} is not signed by a root CA in this agent's ca.pem; create \
@@ -71,13 +71,13 @@ pub(crate) fn issuer(
     Ok(ca)
 }
 
-impl Issuing {
+impl Enrollment {
     fn config(&self) -> &Config {
-        &self.issuers.config
+        &self.ca_provider.config
     }
 
     /// Returns the path of the token file in `data_dir`.
-    pub(crate) fn tokens_in(data_dir: &Path) -> PathBuf {
+    pub(crate) fn tokens_path(data_dir: &Path) -> PathBuf {
         data_dir.join("join-tokens.json")
     }
 
@@ -87,38 +87,38 @@ impl Issuing {
     ///
     /// # Errors
     /// Returns a message if there is no usable CA.
-    pub(crate) fn issuer(&self) -> Result<Issuer, String> {
-        match (self.issuers.newest(), self.config().issuer.own()) {
+    pub(crate) fn signing_ca(&self) -> Result<IntermediateCa, String> {
+        match (self.ca_provider.current(), self.config().issuer.local_ca_files()) {
             (Some(ca), _) => Ok(ca),
-            (None, Some(paths)) => issuer(&self.config().fleet, paths, &self.credentials),
+            (None, Some(paths)) => load_node_ca(&self.config().fleet, paths, &self.credentials),
             (None, None) => Err(format!("node {} has no intermediate CA", self.config().node_id)),
         }
     }
 
     /// Returns whether the join listener must be open: always with a per-node CA, and otherwise while a token is valid.
-    pub(crate) fn expects_somebody(&self) -> bool {
-        self.config().issuer.own().is_some() || self.tokens.has_good(Timestamp::now())
+    pub(crate) fn accepts_joins(&self) -> bool {
+        self.config().issuer.local_ca_files().is_some() || self.tokens.has_valid(Timestamp::now())
     }
 
     /// Creates a token and makes sure that the join listener is open.
-    pub(crate) async fn create(
+    pub(crate) async fn create_token(
         &self,
         request: &v1::CreateJoinTokenRequest,
         author: &Caller,
     ) -> Result<v1::CreateJoinTokenResponse, Failure> {
-        let certificate = certificate::facts(&author.certificate)
+        let certificate = certificate::parse_der(&author.certificate)
             .map_err(|error| Failure::Internal(error.to_string()))?;
         let now = Timestamp::now();
-        let node = node_of(&request.node_id)?;
-        let addresses = addresses_of(&request.addresses)?;
-        let expires_at = expiry(request.lasting.as_ref(), now)?;
-        let root_ca_digest = self.credentials.authority_digest();
+        let node = parse_node_id(&request.node_id)?;
+        let addresses = parse_addresses(&request.addresses)?;
+        let expires_at = token_expiry(request.lasting.as_ref(), now)?;
+        let root_ca_digest = self.credentials.root_ca_digest();
         let root_ca_digest = root_ca_digest.ok_or_else(|| {
             Failure::Internal("this node's certificate is not signed by a trusted root CA".to_owned())
         })?;
-        let secret = JoinToken::make_secret();
+        let secret = JoinToken::generate_secret();
         let (id, secret) = secret.map_err(|error| Failure::Internal(error.to_string()))?;
-        let stored = KeptToken {
+        let stored = StoredToken {
             id: id.clone(),
             secret: Digest::of(secret.expose().as_bytes()),
             node: node.clone(),
@@ -130,12 +130,12 @@ impl Issuing {
             used_by: None,
             revoked_up_to_ms: self.revoked_up_to_ms(),
         };
-        let info = self.info(&stored);
+        let info = self.token_info(&stored);
         let added = self.tokens.add(stored, now);
         added
             .map_err(|error| Failure::Internal(format!("cannot store the token: {error}")))?;
-        if let Err(reason) = self.door.open().await {
-            self.remove(&id)?;
+        if let Err(reason) = self.listener.open().await {
+            self.remove_token(&id)?;
             return Err(Failure::Internal(reason));
         }
         let token = JoinToken {
@@ -143,8 +143,8 @@ impl Issuing {
             secret,
             fleet: self.config().fleet.clone(),
             node,
-            authority: root_ca_digest,
-            issuer: self.config().issuer_address(),
+            root_ca_digest,
+            join_address: self.config().issuer_address(),
             expires_at,
         };
         Ok(v1::CreateJoinTokenResponse {
@@ -154,13 +154,13 @@ impl Issuing {
     }
 
     /// Lists the tokens that this node created.
-    pub(crate) fn list(&self) -> Vec<v1::JoinTokenInfo> {
+    pub(crate) fn list_tokens(&self) -> Vec<v1::JoinTokenInfo> {
         let stored = self.tokens.list(Timestamp::now());
-        stored.iter().map(|token| self.info(token)).collect()
+        stored.iter().map(|token| self.token_info(token)).collect()
     }
 
     /// Removes a valid token. Returns whether this node had it.
-    pub(crate) fn remove(&self, id: &str) -> Result<bool, Failure> {
+    pub(crate) fn remove_token(&self, id: &str) -> Result<bool, Failure> {
         let removed = self.tokens.remove(id, Timestamp::now());
         removed
             .map_err(|error| Failure::Internal(format!("cannot remove the token: {error}")))
@@ -169,7 +169,7 @@ impl Issuing {
     /// Issues a certificate with the same names as `caller`'s for the key in `csr`, and records the attempt in the
     /// audit log.
     pub(crate) fn renew(&self, caller: &Caller, csr: &[u8]) -> Result<String, Failure> {
-        let result = self.renewed(caller, csr);
+        let result = self.try_renew(caller, csr);
         let (outcome, message) = match &result {
             Ok(_) => (Outcome::Done, String::new()),
             Err(failure @ (Failure::NotRenewable { .. } | Failure::TemporaryCertificate(_))) => {
@@ -177,7 +177,7 @@ impl Issuing {
             }
             Err(failure) => (Outcome::Failed, failure.to_string()),
         };
-        self.audit.record(dated(v1::AuditRecord {
+        self.audit.record(timestamped(v1::AuditRecord {
             caller: caller.identity.principal.to_string(),
             address: caller.remote.to_string(),
             method: "RenewCertificate".to_owned(),
@@ -191,8 +191,8 @@ impl Issuing {
 
     /// Renews a certificate only in the last third of its lifetime, so that a stolen key cannot be used earlier to
     /// extend access.
-    fn renewed(&self, caller: &Caller, csr: &[u8]) -> Result<String, Failure> {
-        let details = certificate::facts(&caller.certificate)
+    fn try_renew(&self, caller: &Caller, csr: &[u8]) -> Result<String, Failure> {
+        let details = certificate::parse_der(&caller.certificate)
             .map_err(|error| Failure::Internal(error.to_string()))?;
         if details.is_temporary {
             return Err(Failure::TemporaryCertificate("cannot be renewed"));
@@ -203,25 +203,25 @@ impl Issuing {
         }
         let valid_for = match &caller.identity.principal {
             Principal::Node(_) => self.config().issuer.valid_for(),
-            Principal::Person { .. } => details.lifetime().min(CERTIFICATE_VALIDITY),
+            Principal::User { .. } => details.lifetime().min(CERTIFICATE_VALIDITY),
         };
-        let issue_request = IssueRequest::like(&details, valid_for)
+        let issue_request = IssueRequest::renewal_of(&details, valid_for)
             .map_err(|error| Failure::Internal(error.to_string()))?;
         let issue_request = IssueRequest {
             held_since: Some(details.held_since),
             ..issue_request
         };
         let certificate_pem = self
-            .certify(csr, &issue_request)
+            .issue(csr, &issue_request)
             .map_err(|error| match error {
-                CertifyError::BadRequest(problem) => Failure::invalid("request", problem),
-                CertifyError::Issuer(reason) => Failure::Internal(reason),
+                IssueError::BadRequest(problem) => Failure::invalid("request", problem),
+                IssueError::Ca(reason) => Failure::Internal(reason),
             })?;
         tracing::info!(holder = %caller.identity.principal, "renewed a certificate");
         Ok(certificate_pem)
     }
 
-    fn info(&self, token: &KeptToken) -> v1::JoinTokenInfo {
+    fn token_info(&self, token: &StoredToken) -> v1::JoinTokenInfo {
         let name =
             |node: &Option<NodeId>| node.as_ref().map(ToString::to_string).unwrap_or_default();
         v1::JoinTokenInfo {
@@ -237,12 +237,12 @@ impl Issuing {
         }
     }
 
-    fn certify(&self, csr: &[u8], issue_request: &IssueRequest) -> Result<String, CertifyError> {
-        let ca = self.issuer().map_err(CertifyError::Issuer)?;
-        let result = ca.certify(csr, issue_request, SystemTime::now());
+    fn issue(&self, csr: &[u8], issue_request: &IssueRequest) -> Result<String, IssueError> {
+        let ca = self.signing_ca().map_err(IssueError::Ca)?;
+        let result = ca.sign_csr(csr, issue_request, SystemTime::now());
         result.map_err(|error| match error {
-            AuthorityError::BadRequest { reason } => CertifyError::BadRequest(reason),
-            error => CertifyError::Issuer(with_causes(&error)),
+            CaError::BadRequest { reason } => IssueError::BadRequest(reason),
+            error => IssueError::Ca(with_causes(&error)),
         })
     }
 
@@ -252,40 +252,40 @@ impl Issuing {
         &self,
         request: &wire::JoinRequest,
         remote: IpAddr,
-    ) -> Result<(NodeId, String), JoinRefusal> {
+    ) -> Result<(NodeId, String), JoinError> {
         let now = Timestamp::now();
         if request.fleet != self.config().fleet.as_str() {
-            return Err(JoinRefusal::OtherFleet(self.config().fleet.clone()));
+            return Err(JoinError::WrongFleet(self.config().fleet.clone()));
         }
         let requested_id =
-            node_of(&request.node_id).map_err(|error| JoinRefusal::Bad(error.to_string()))?;
+            parse_node_id(&request.node_id).map_err(|error| JoinError::InvalidRequest(error.to_string()))?;
         let (id, secret) = (&request.token_id, &request.secret);
         let token = self.tokens.check(id, secret, requested_id.as_ref(), now)?;
         let revocations = self.credentials.revocations();
         if token.is_cancelled(&revocations) {
-            return Err(TokenRefusal::Cancelled.into());
+            return Err(JoinTokenError::Cancelled.into());
         }
-        let node = self.name_for(&token, requested_id)?;
+        let node = self.resolve_node_id(&token, requested_id)?;
         let revoked_before = revocations.revoked_before(&Holder::Node(node.clone()));
         if revoked_before.is_some_and(|at| at.as_millisecond() > token.revoked_up_to_ms) {
-            return Err(TokenRefusal::Revoked(node).into());
+            return Err(JoinTokenError::Revoked(node).into());
         }
-        let addresses = granted(&token, &request.addresses, remote)?;
+        let addresses = granted_addresses(&token, &request.addresses, remote)?;
         let issue_request = IssueRequest {
             valid_for: self.config().issuer.valid_for(),
             revoked_before,
             ..IssueRequest::node(node.clone(), addresses)
         };
-        let certificate_pem = self.certify(&request.request, &issue_request)?;
+        let certificate_pem = self.issue(&request.request, &issue_request)?;
         if let Some(creator) = token.creator() {
             self.record(&certificate_pem, &creator)
-                .map_err(JoinRefusal::Failed)?;
+                .map_err(JoinError::Internal)?;
         }
         // Redeem the token last, so that a failed request does not consume it.
-        match self.tokens.spend(id, secret, &node, now) {
+        match self.tokens.redeem(id, secret, &node, now) {
             Ok(Ok(())) => Ok((node, certificate_pem)),
             Ok(Err(error)) => Err(error.into()),
-            Err(error) => Err(JoinRefusal::Failed(format!(
+            Err(error) => Err(JoinError::Internal(format!(
                 "cannot record that the token was used: {error}"
             ))),
         }
@@ -293,41 +293,41 @@ impl Issuing {
 
     /// Records a new certificate. It must not be handed out if this fails.
     pub(crate) fn record(&self, certificate_pem: &str, admitted_by: &Holder) -> Result<(), String> {
-        let facts = certificate::describe(certificate_pem).map_err(|error| error.to_string())?;
+        let facts = certificate::parse_pem(certificate_pem).map_err(|error| error.to_string())?;
         self.admissions
             .record(&facts, admitted_by, &self.cluster)
             .map_err(|error| format!("cannot record the certificate: {error}"))
     }
 
     /// Returns the ID of the joining node. Only a token that names a node can reuse an existing ID.
-    fn name_for(&self, token: &KeptToken, requested_id: Option<NodeId>) -> Result<NodeId, JoinRefusal> {
+    fn resolve_node_id(&self, token: &StoredToken, requested_id: Option<NodeId>) -> Result<NodeId, JoinError> {
         if let Some(token_node) = &token.node {
             return Ok(token_node.clone());
         }
         let node = requested_id.ok_or_else(|| {
-            JoinRefusal::Bad("the token does not name a node; specify one with --node".to_owned())
+            JoinError::InvalidRequest("the token does not name a node; specify one with --node".to_owned())
         })?;
         let is_known = self.cluster.view().borrow().member(&node).is_some();
-        if is_known || self.tokens.has_named(&node) {
-            return Err(JoinRefusal::NameTaken(node));
+        if is_known || self.tokens.was_redeemed_by(&node) {
+            return Err(JoinError::NameTaken(node));
         }
         Ok(node)
     }
 
     /// See [`StoredToken::revoked_up_to_ms`].
     fn revoked_up_to_ms(&self) -> i64 {
-        let latest = self.credentials.revocations().latest_moment();
+        let latest = self.credentials.revocations().latest_cutoff();
         latest.map_or(0, Timestamp::as_millisecond)
     }
 
-    fn record_join(&self, request: &wire::JoinRequest, remote: SocketAddr, result: &Ended) {
+    fn audit_join(&self, request: &wire::JoinRequest, remote: SocketAddr, result: &JoinResult) {
         let truncate = |text: &str| text.chars().take(80).collect::<String>();
         let (outcome, subject, message) = match result {
             Ok((node, _)) => (Outcome::Done, node.to_string(), String::new()),
             Err(error) => (Outcome::Denied, truncate(&request.node_id), error.to_string()),
         };
         let certificate = result.as_ref().map(|(_, certificate)| certificate.as_str());
-        let record = dated(v1::AuditRecord {
+        let record = timestamped(v1::AuditRecord {
             caller: format!("token {}", truncate(&request.token_id)),
             address: remote.to_string(),
             method: "Join".to_owned(),
@@ -339,13 +339,13 @@ impl Issuing {
         });
         match result {
             Ok(_) => self.audit.record(record),
-            Err(_) => self.audit.record_stranger(remote.ip(), record),
+            Err(_) => self.audit.record_unauthenticated(remote.ip(), record),
         }
     }
 }
 
 /// Sets the time of `record` to now.
-fn dated(record: v1::AuditRecord) -> v1::AuditRecord {
+fn timestamped(record: v1::AuditRecord) -> v1::AuditRecord {
     let now = Timestamp::now().as_millisecond();
     v1::AuditRecord {
         at: Some(hafleet_api::convert::timestamp(now)),
@@ -355,26 +355,26 @@ fn dated(record: v1::AuditRecord) -> v1::AuditRecord {
 
 /// Returns the serial number of a certificate, or an empty string if it cannot be parsed.
 fn serial_of(pem: &str) -> String {
-    let details = certificate::describe(pem);
+    let details = certificate::parse_pem(pem);
     details
         .map(|details| details.serial.to_string())
         .unwrap_or_default()
 }
 
-type Ended = Result<(NodeId, String), JoinRefusal>;
+type JoinResult = Result<(NodeId, String), JoinError>;
 
-enum CertifyError {
+enum IssueError {
     BadRequest(String),
-    Issuer(String),
+    Ca(String),
 }
 
 /// The reason why a join request failed.
 #[derive(Debug, thiserror::Error)]
-enum JoinRefusal {
+enum JoinError {
     #[error(transparent)]
-    Token(#[from] TokenRefusal),
+    Token(#[from] JoinTokenError),
     #[error("this node belongs to fleet {0}, but the token is for another fleet")]
-    OtherFleet(FleetName),
+    WrongFleet(FleetName),
     #[error("node {0} already exists; to replace it, create a token that names it")]
     NameTaken(NodeId),
     #[error(
@@ -386,29 +386,29 @@ enum JoinRefusal {
         "too many invalid tokens from {0} (the limit is {WRONG_PER_MINUTE} per minute); wait a few \
          seconds and retry with a valid token"
     )]
-    TooMany(IpAddr),
+    RateLimited(IpAddr),
     #[error("{0}")]
-    Bad(String),
+    InvalidRequest(String),
     #[error("{0}")]
-    Failed(String),
+    Internal(String),
 }
 
-impl From<CertifyError> for JoinRefusal {
-    fn from(error: CertifyError) -> Self {
+impl From<IssueError> for JoinError {
+    fn from(error: IssueError) -> Self {
         match error {
-            CertifyError::BadRequest(reason) => Self::Bad(reason),
-            CertifyError::Issuer(reason) => Self::Failed(reason),
+            IssueError::BadRequest(reason) => Self::InvalidRequest(reason),
+            IssueError::Ca(reason) => Self::Internal(reason),
         }
     }
 }
 
-impl From<&JoinRefusal> for Status {
-    fn from(error: &JoinRefusal) -> Self {
+impl From<&JoinError> for Status {
+    fn from(error: &JoinError) -> Self {
         let message = error.to_string();
         match error {
-            JoinRefusal::Bad(_) => Self::invalid_argument(message),
-            JoinRefusal::Failed(_) => Self::internal(message),
-            JoinRefusal::TooMany(_) => Self::resource_exhausted(message),
+            JoinError::InvalidRequest(_) => Self::invalid_argument(message),
+            JoinError::Internal(_) => Self::internal(message),
+            JoinError::RateLimited(_) => Self::resource_exhausted(message),
             _ => Self::permission_denied(message),
         }
     }
@@ -416,24 +416,24 @@ impl From<&JoinRefusal> for Status {
 
 /// Returns the addresses for the node's certificate: the token's addresses or, if it has none, the request's source
 /// address. Fails if the node requests any other address.
-fn granted(
-    token: &KeptToken,
+fn granted_addresses(
+    token: &StoredToken,
     requested: &[String],
     remote: IpAddr,
-) -> Result<Vec<IpAddr>, JoinRefusal> {
-    let requested = addresses_of(requested).map_err(|error| JoinRefusal::Bad(error.to_string()))?;
+) -> Result<Vec<IpAddr>, JoinError> {
+    let requested = parse_addresses(requested).map_err(|error| JoinError::InvalidRequest(error.to_string()))?;
     let granted = if token.addresses.is_empty() {
         vec![remote]
     } else {
         token.addresses.clone()
     };
     match requested.iter().find(|address| !granted.contains(address)) {
-        Some(other) => Err(JoinRefusal::AddressNotGranted(*other)),
+        Some(other) => Err(JoinError::AddressNotGranted(*other)),
         None => Ok(granted),
     }
 }
 
-fn node_of(text: &str) -> Result<Option<NodeId>, Failure> {
+fn parse_node_id(text: &str) -> Result<Option<NodeId>, Failure> {
     if text.is_empty() {
         return Ok(None);
     }
@@ -442,7 +442,7 @@ fn node_of(text: &str) -> Result<Option<NodeId>, Failure> {
         .map_err(|error| Failure::invalid("node_id", error.to_string()))
 }
 
-fn addresses_of(texts: &[String]) -> Result<Vec<IpAddr>, Failure> {
+fn parse_addresses(texts: &[String]) -> Result<Vec<IpAddr>, Failure> {
     let invalid = |problem: String| Failure::invalid("addresses", problem);
     if texts.len() > MAX_ADDRESSES {
         let count = texts.len();
@@ -458,11 +458,11 @@ fn addresses_of(texts: &[String]) -> Result<Vec<IpAddr>, Failure> {
     Ok(addresses?.into_iter().collect())
 }
 
-fn expiry(ttl: Option<&pbjson_types::Duration>, now: Timestamp) -> Result<Timestamp, Failure> {
-    let seconds = ttl.map_or(DEFAULT_LASTING.as_secs().cast_signed(), |ttl| {
+fn token_expiry(ttl: Option<&pbjson_types::Duration>, now: Timestamp) -> Result<Timestamp, Failure> {
+    let seconds = ttl.map_or(DEFAULT_TOKEN_TTL.as_secs().cast_signed(), |ttl| {
         ttl.seconds
     });
-    let max_seconds = MAX_LASTING.as_secs().cast_signed();
+    let max_seconds = MAX_TOKEN_TTL.as_secs().cast_signed();
     if !(1..=max_seconds).contains(&seconds) {
         return Err(Failure::invalid(
             "lasting",
@@ -475,16 +475,16 @@ fn expiry(ttl: Option<&pbjson_types::Duration>, now: Timestamp) -> Result<Timest
 
 /// The gRPC service of the join listener.
 pub(crate) struct JoinService {
-    issuing: Arc<Issuing>,
+    enrollment: Arc<Enrollment>,
     /// The rate limiter for invalid tokens.
-    wrong: Rates<Source>,
+    invalid_tokens: KeyedRateLimiter<SourceKey>,
 }
 
 impl JoinService {
-    pub(crate) fn new(enrollment: Arc<Issuing>) -> Self {
+    pub(crate) fn new(enrollment: Arc<Enrollment>) -> Self {
         Self {
-            issuing: enrollment,
-            wrong: Rates::per_minute(WRONG_PER_MINUTE),
+            enrollment,
+            invalid_tokens: KeyedRateLimiter::per_minute(MAX_INVALID_PER_MINUTE),
         }
     }
 
@@ -492,21 +492,21 @@ impl JoinService {
     ///
     /// A request from an address that has sent too many invalid tokens is rejected without checking its token. It is
     /// not recorded either, because such requests could flood the audit log.
-    fn answer(&self, request: &wire::JoinRequest, remote: SocketAddr) -> Ended {
+    fn handle(&self, request: &wire::JoinRequest, remote: SocketAddr) -> JoinResult {
         let address = remote.ip().to_canonical();
-        let source = Source::from(address);
-        if !self.wrong.would_allow(&source, Instant::now()) {
-            return Err(JoinRefusal::TooMany(address));
+        let source = SourceKey::from(address);
+        if !self.invalid_tokens.would_allow(&source, Instant::now()) {
+            return Err(JoinError::RateLimited(address));
         }
-        let result = self.issuing.join(request, address);
-        let is_invalid_token = matches!(result, Err(JoinRefusal::Token(_)));
+        let result = self.enrollment.join(request, address);
+        let is_invalid_token = matches!(result, Err(JoinError::Token(_)));
         if is_invalid_token
-            && self.wrong.allow(source, Instant::now())
-            && !self.wrong.would_allow(&source, Instant::now())
+            && self.invalid_tokens.allow(source, Instant::now())
+            && !self.invalid_tokens.would_allow(&source, Instant::now())
         {
             tracing::warn!(%address, "too many invalid join tokens; rejecting requests from this address for a few seconds");
         }
-        self.issuing.record_join(request, remote, &result);
+        self.enrollment.audit_join(request, remote, &result);
         result
     }
 }
@@ -517,20 +517,20 @@ impl wire::join_server::Join for JoinService {
         &self,
         request: Request<wire::JoinRequest>,
     ) -> Result<Response<wire::JoinResponse>, Status> {
-        let peer = request.extensions().get::<Joiner>().copied();
+        let peer = request.extensions().get::<JoinPeer>().copied();
         let remote = peer
             .ok_or_else(|| Status::internal("the request's source address is unknown"))?
             .remote;
         let request = request.into_inner();
-        match self.answer(&request, remote) {
+        match self.handle(&request, remote) {
             Ok((node, certificate_pem)) => {
                 tracing::info!(%node, %remote, "issued a certificate to a joining node");
-                let credentials = &self.issuing.credentials;
+                let credentials = &self.enrollment.credentials;
                 let revocations = credentials.revocations();
                 let revocations = request.with_revocations.then(|| revocations.to_pem());
                 Ok(Response::new(wire::JoinResponse {
                     certificate_pem,
-                    authorities_pem: credentials.authorities_pem(),
+                    authorities_pem: credentials.root_cas_pem(),
                     revocations_pem: revocations.unwrap_or_default(),
                 }))
             }

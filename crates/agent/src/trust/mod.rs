@@ -1,7 +1,7 @@
 //! Node and user certificates: issuance, renewal, revocation and joining.
 //!
 //! - [`node_certificate`] and [`renewal`]: load, reload and renew this node's certificate, key and root CAs.
-//! - [`issuer`]: finds the fleet's intermediate CA, with which each node renews its own certificate.
+//! - [`load_node_ca`]: finds the fleet's intermediate CA, with which each node renews its own certificate.
 //! - [`revocations`]: stores certificate revocation lists (CRLs) and exchanges them with peers.
 //! - [`tokens`], [`joins`] and [`join_listener`]: issue certificates to new nodes that present a join token.
 //! - [`admissions`]: records which users and nodes were issued certificates.
@@ -9,7 +9,7 @@
 //! - [`security`]: this node's part of `hafleet check security`.
 
 pub(crate) mod admissions;
-pub(crate) mod issuer;
+pub(crate) mod intermediate_ca;
 pub(crate) mod join_listener;
 pub(crate) mod joins;
 pub(crate) mod node_certificate;

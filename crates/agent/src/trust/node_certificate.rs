@@ -1,7 +1,7 @@
 //! Loads and validates the certificate that this node presents to peers and clients.
 //!
 //! The certificate and key come either from the files that `agent.toml` names or from the self-renewed pair in the data
-//! directory ([`super::issuer`]), whichever is newer. Renewal therefore works even if the configured files are
+//! directory ([`super::load_node_ca`]), whichever is newer. Renewal therefore works even if the configured files are
 //! read-only.
 
 use std::net::IpAddr;
@@ -12,16 +12,16 @@ use crate::config::Config;
 
 /// The reason why this node's certificate cannot be used.
 #[derive(Debug, thiserror::Error)]
-pub enum OwnCertificateError {
+pub enum NodeCertificateError {
     /// The certificate, key or root CA is unreadable or invalid.
     #[error(transparent)]
     Credentials(#[from] CredentialsError),
     /// The certificate has expired, and automatic renewal failed.
     #[error(
-        "{error}. Automatic renewal failed: {why}. Obtain a new certificate with `hafleet init \
+        "{error}. Automatic renewal failed: {reason}. Obtain a new certificate with `hafleet init \
          --join HOST` and a join token"
     )]
-    NotRenewed { error: Box<Self>, why: String },
+    NotRenewed { error: Box<Self>, reason: String },
     /// The certificate belongs to a different node, user or fleet.
     #[error(
         "{certificate} belongs to {found}, but this is node {node} of fleet {fleet}; issue a \
@@ -46,9 +46,9 @@ pub enum OwnCertificateError {
     },
 }
 
-impl OwnCertificateError {
+impl NodeCertificateError {
     /// Returns whether a new key and a certificate with the same names would fix this error.
-    pub(crate) fn has_ended(&self) -> bool {
+    pub(crate) fn is_fixed_by_renewal(&self) -> bool {
         use CredentialsError::{Expired, NotYetValid, WrongKey};
         // `WrongKey` is included because the agent may have stopped between writing the key and the certificate.
         let is_renewable =
@@ -66,10 +66,10 @@ pub(crate) fn renewed_files(config: &Config) -> IdentityFiles {
 }
 
 /// Returns the paths of the certificate to present: the newer of the configured and the self-renewed one.
-pub(crate) fn files(config: &Config) -> IdentityFiles {
+pub(crate) fn current_files(config: &Config) -> IdentityFiles {
     let not_before = |files: &IdentityFiles| {
         let pem = std::fs::read_to_string(&files.certificate).ok()?;
-        let details = certificate::describe(&pem).ok()?;
+        let details = certificate::parse_pem(&pem).ok()?;
         Some(details.not_before)
     };
     let renewed = renewed_files(config);
@@ -83,23 +83,23 @@ pub(crate) fn files(config: &Config) -> IdentityFiles {
 ///
 /// # Errors
 /// Fails if the files are unusable, or if peers would not accept the certificate for this node and its address.
-pub fn load(config: &Config) -> Result<Credentials, OwnCertificateError> {
-    let files = files(config);
+pub fn load(config: &Config) -> Result<Credentials, NodeCertificateError> {
+    let files = current_files(config);
     let display_path = || files.certificate.display().to_string();
     let credentials = Credentials::load(&files)?;
     let expected = Identity::node(config.fleet.clone(), config.node_id.clone());
     if *credentials.identity() != expected {
-        return Err(OwnCertificateError::WrongIdentity {
+        return Err(NodeCertificateError::WrongIdentity {
             certificate: display_path(),
             found: credentials.identity().to_string(),
             node: config.node_id.to_string(),
             fleet: config.fleet.to_string(),
         });
     }
-    let granted = &credentials.facts().addresses;
+    let granted = &credentials.certificate_details().addresses;
     if !granted.is_empty() && !granted.contains(&config.address().ip()) {
         let granted: Vec<_> = granted.iter().map(ToString::to_string).collect();
-        return Err(OwnCertificateError::AddressNotGranted {
+        return Err(NodeCertificateError::AddressNotGranted {
             certificate: display_path(),
             address: config.address().ip(),
             granted: granted.join(", "),

@@ -13,27 +13,27 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::future::select_all;
-use hafleet_api::call::Intent;
+use hafleet_api::call::WriteIntent;
 use hafleet_cluster::Cluster;
 use hafleet_controllers::certificates::writer::CertificateWriter;
 use hafleet_discovery::DirectoryWatch;
 use hafleet_identity::certificate::Serial;
-use hafleet_identity::{Credentials, IdentityFiles, Issuer, KeyRequest};
+use hafleet_identity::{Credentials, IdentityFiles, IntermediateCa, SigningRequest};
 use hafleet_kit::file;
 use hafleet_model::overrides::RemovalReason;
 use hafleet_model::report::CertificateState;
 use hafleet_model::{Digest, Document, DocumentKind, NodeId, with_causes};
-use hafleet_state::{Activation, Outcome, Pace, Peer, Reconcile, now_ms};
+use hafleet_state::{Activation, Outcome, Schedule, Peer, Reconcile, now_ms};
 use jiff::{SignedDuration, Timestamp};
 use tokio::sync::watch;
 use tokio::time::Instant;
 
-use super::issuer::{self, Issuers};
+use super::intermediate_ca::{self, IntermediateCaProvider};
 use super::node_certificate;
 use crate::config::Config;
 
 /// The files are also polled at this interval, in case the kernel reports no changes.
-pub(crate) const PACE: Pace = Pace::every_ms(60_000).backoff_ms(1_000, 60_000);
+pub(crate) const SCHEDULE: Schedule = Schedule::every_ms(60_000).backoff_ms(1_000, 60_000);
 
 /// The minimum interval between warnings that the certificate expires soon.
 const WARNING_INTERVAL: Duration = Duration::from_secs(24 * 3600);
@@ -44,31 +44,31 @@ const RENEWAL_INTERVAL: SignedDuration = SignedDuration::from_secs(60);
 
 /// The period during which a permanently removed node may still rejoin automatically, in case the removal was a
 /// mistake.
-const RETURN_MS: i64 = 30 * 24 * 3_600_000;
+const REJOIN_GRACE_PERIOD_MS: i64 = 30 * 24 * 3_600_000;
 
 /// The delay before retrying to store a pending CA while there is no leader.
-const NO_LEADER_PAUSE: Duration = Duration::from_secs(1);
+const NO_LEADER_RETRY_DELAY: Duration = Duration::from_secs(1);
 
 /// The control loop that keeps the credentials in sync with their files and renews the certificate.
 pub(crate) struct RenewalLoop {
     config: Arc<Config>,
     credentials: Arc<Credentials>,
-    issuers: Issuers,
+    ca_provider: IntermediateCaProvider,
     cluster: Cluster,
     writer: CertificateWriter,
     secrets: watch::Receiver<Option<Arc<Document>>>,
     watches: Vec<DirectoryWatch>,
     /// The digests of the files that were last loaded successfully.
-    in_use: Option<[Digest; 3]>,
-    warned: Option<Instant>,
+    loaded_digests: Option<[Digest; 3]>,
+    last_warning: Option<Instant>,
     /// The time of the last renewal, and the serial number of the fleet's intermediate CA that performed it.
-    renewed: Option<(Timestamp, Option<Serial>)>,
+    last_renewal: Option<(Timestamp, Option<Serial>)>,
 }
 
 impl RenewalLoop {
     /// Creates the loop for the credentials in `ca_provider`, which have just been loaded from their files.
-    pub(crate) fn new(ca_provider: Issuers, writer: CertificateWriter) -> Self {
-        let Issuers {
+    pub(crate) fn new(ca_provider: IntermediateCaProvider, writer: CertificateWriter) -> Self {
+        let IntermediateCaProvider {
             config,
             credentials,
             ..
@@ -81,32 +81,32 @@ impl RenewalLoop {
             let directory = file.parent().unwrap_or(file);
             if !directories.contains(&directory) {
                 directories.push(directory);
-                watches.push(DirectoryWatch::of(file));
+                watches.push(DirectoryWatch::for_file(file));
             }
         }
         let cluster = writer.fleet.cluster.clone();
         Self {
-            in_use: None,
+            loaded_digests: None,
             config,
             credentials,
-            issuers: ca_provider,
+            ca_provider,
             secrets: cluster.document(DocumentKind::Secrets),
             cluster,
             writer,
             watches,
-            warned: None,
-            renewed: None,
+            last_warning: None,
+            last_renewal: None,
         }
     }
 
     /// Reloads the credentials if their files have changed.
-    fn take(&mut self) -> Result<(), String> {
-        let files = node_certificate::files(&self.config);
-        let digests = digests(&files).map_err(|error| error.to_string())?;
-        if self.in_use == Some(digests) {
+    fn reload(&mut self) -> Result<(), String> {
+        let files = node_certificate::current_files(&self.config);
+        let digests = file_digests(&files).map_err(|error| error.to_string())?;
+        if self.loaded_digests == Some(digests) {
             return Ok(());
         }
-        let previous = self.credentials.facts();
+        let previous = self.credentials.certificate_details();
         match node_certificate::load(&self.config) {
             Ok(loaded) => {
                 let result = self.credentials.replace(&loaded);
@@ -114,8 +114,8 @@ impl RenewalLoop {
             }
             Err(error) => return Err(with_causes(&error)),
         }
-        self.in_use = Some(digests);
-        let current = self.credentials.facts();
+        self.loaded_digests = Some(digests);
+        let current = self.credentials.certificate_details();
         if current.serial != previous.serial {
             tracing::info!(
                 serial = %current.serial,
@@ -126,12 +126,12 @@ impl RenewalLoop {
         Ok(())
     }
 
-    fn state(&self, error: Option<&str>) -> CertificateState {
-        let details = self.credentials.facts();
+    fn certificate_state(&self, error: Option<&str>) -> CertificateState {
+        let details = self.credentials.certificate_details();
         let revoked = self
             .credentials
             .revocations()
-            .is_revoked(&details.revocable());
+            .is_revoked(&details.revocation_key());
         let revoked = revoked.then_some(
             "it has been revoked; run `hafleet init --join HOST` on that node with a join token to obtain a new one",
         );
@@ -143,15 +143,15 @@ impl RenewalLoop {
         }
     }
 
-    fn warn(&mut self, state: &CertificateState) {
+    fn warn_if_expiring(&mut self, state: &CertificateState) {
         let is_due = self
-            .warned
+            .last_warning
             .is_none_or(|at| at.elapsed() >= WARNING_INTERVAL);
-        if !state.is_ending(Timestamp::now().as_millisecond()) {
-            self.warned = None;
+        if !state.is_expiring(Timestamp::now().as_millisecond()) {
+            self.last_warning = None;
         } else if is_due {
-            self.warned = Some(Instant::now());
-            let until = self.credentials.facts().not_after;
+            self.last_warning = Some(Instant::now());
+            let until = self.credentials.certificate_details().not_after;
             tracing::warn!(
                 %until,
                 "this node's certificate expires soon, and peers will then reject its connections; \
@@ -165,12 +165,12 @@ impl RenewalLoop {
     /// secrets, deletes the pending files instead, so that the key does not stay on disk.
     ///
     /// Returns `false` if the attempt must be repeated because there is no leader.
-    async fn bring_issuer(&self, current_ca: Option<&Issuer>) -> Result<bool, String> {
-        let Some(pending) = issuer::waiting(&self.config) else {
+    async fn store_pending_ca(&self, current_ca: Option<&IntermediateCa>) -> Result<bool, String> {
+        let Some(pending) = intermediate_ca::load_pending(&self.config) else {
             return Ok(true);
         };
-        if current_ca.is_some_and(|ca| self.issuers.is_stored(ca)) {
-            let removed = issuer::files(&self.config).map(|path| file::remove(&path));
+        if current_ca.is_some_and(|ca| self.ca_provider.is_stored(ca)) {
+            let removed = intermediate_ca::pending_files(&self.config).map(|path| file::remove(&path));
             let removed: Result<Vec<()>, _> = removed.into_iter().collect();
             return removed.map(|_| true).map_err(|error| error.to_string());
         }
@@ -180,20 +180,20 @@ impl RenewalLoop {
         };
         if leader == self.config.node_id {
             let author = self.credentials.identity().principal.to_string();
-            let intent = Intent::new(author, String::new(), false);
+            let intent = WriteIntent::new(author, String::new(), false);
             let put = self
                 .writer
-                .put_issuer(&pending, &self.credentials, false, &intent);
+                .put_intermediate_ca(&pending, &self.credentials, false, &intent);
             return put.await.map(|_| true).map_err(|error| error.to_string());
         }
-        let peer = Peer::to(&self.cluster, &leader).map_err(|error| error.to_string())?;
+        let peer = Peer::new(&self.cluster, &leader).map_err(|error| error.to_string())?;
         peer.put_issuer(&pending).await.map(|()| true)
     }
 
     /// Rejects the old certificates of nodes that an operator or EC2 removed more than [`REJOIN_GRACE_PERIOD_MS`] ago.
-    fn shut_out(&self) {
+    fn reject_removed_nodes(&self) {
         let overrides = self.writer.fleet.overrides.newest();
-        let cutoff_ms = now_ms().saturating_sub(RETURN_MS);
+        let cutoff_ms = now_ms().saturating_sub(REJOIN_GRACE_PERIOD_MS);
         let removed = overrides.value.removed.iter().filter(|(_, removal)| {
             let is_final = matches!(
                 removal.reason,
@@ -205,35 +205,35 @@ impl RenewalLoop {
             let since = Timestamp::from_millisecond(removal.provenance.since_ms);
             Some((node.clone(), since.ok()?))
         });
-        self.credentials.shut_out(removed.collect());
+        self.credentials.set_removed_nodes(removed.collect());
     }
 
     /// Renews the certificate if it is due, with the fleet's CA if there is one and otherwise through another node.
-    async fn renew(&mut self, ca: Option<&Issuer>) -> Result<(), String> {
-        let details = self.credentials.facts();
+    async fn renew_if_due(&mut self, ca: Option<&IntermediateCa>) -> Result<(), String> {
+        let details = self.credentials.certificate_details();
         let now = Timestamp::now();
         let is_last_third = now >= details.renewable_from() || now < details.not_before;
-        let ca_serial = ca.map(|ca| ca.facts().serial.clone());
+        let ca_serial = ca.map(|ca| ca.details().serial.clone());
         // Use the wall clock, because a clock jump is a reason to check again.
-        if let Some((renewed_at, last_ca_serial)) = &self.renewed
+        if let Some((renewed_at, last_ca_serial)) = &self.last_renewal
             && now.duration_since(*renewed_at).abs() < RENEWAL_INTERVAL
             && *last_ca_serial == ca_serial
         {
             return Ok(());
         }
         match ca {
-            Some(ca) if is_last_third || !self.credentials.is_by(ca) => {
-                issuer::certify_own(&self.config, ca, &details)?;
+            Some(ca) if is_last_third || !self.credentials.is_signed_by(ca) => {
+                intermediate_ca::renew_node_certificate(&self.config, ca, &details)?;
             }
-            None if is_last_third && self.credentials.is_by_issuer() => self.ask_issuers().await?,
+            None if is_last_third && self.credentials.is_issued_by_intermediate_ca() => self.renew_via_peer().await?,
             _ => return Ok(()),
         }
-        self.renewed = Some((now, ca_serial));
-        self.take()
+        self.last_renewal = Some((now, ca_serial));
+        self.reload()
     }
 
     /// Requests a certificate for a new key from a node with a per-node CA, and replaces the certificate and key files.
-    async fn ask_issuers(&self) -> Result<(), String> {
+    async fn renew_via_peer(&self) -> Result<(), String> {
         let view = self.cluster.view();
         let candidates: Vec<NodeId> = {
             let view = view.borrow();
@@ -243,15 +243,15 @@ impl RenewalLoop {
         };
         let mut failure = "no live node has an intermediate CA".to_owned();
         for node in candidates {
-            let key = KeyRequest::make().map_err(|error| error.to_string())?;
-            let response = match Peer::to(&self.cluster, &node) {
-                Ok(peer) => peer.renew(key.request().to_vec()).await,
+            let key = SigningRequest::generate().map_err(|error| error.to_string())?;
+            let response = match Peer::new(&self.cluster, &node) {
+                Ok(peer) => peer.renew(key.csr().to_vec()).await,
                 Err(error) => Err(error.to_string()),
             };
             match response {
                 Ok(certificate) => {
-                    let issued = key.certified(certificate);
-                    let replaced = issued.replace(&node_certificate::files(&self.config));
+                    let issued = key.with_certificate(certificate);
+                    let replaced = issued.replace(&node_certificate::current_files(&self.config));
                     return replaced.map_err(|error| error.to_string());
                 }
                 Err(error) => failure = format!("{node}: {error}"),
@@ -280,23 +280,23 @@ impl Reconcile for RenewalLoop {
             watch.renew();
         }
         self.secrets.borrow_and_update();
-        self.shut_out();
-        let mut result = self.take();
-        let ca = self.issuers.newest().map(Arc::new);
+        self.reject_removed_nodes();
+        let mut result = self.reload();
+        let ca = self.ca_provider.current().map(Arc::new);
         if let Some(ca) = &ca {
-            self.credentials.know_issuer(Arc::clone(ca));
+            self.credentials.set_intermediate_ca(Arc::clone(ca));
         }
-        if let Err(error) = self.renew(ca.as_deref()).await {
+        if let Err(error) = self.renew_if_due(ca.as_deref()).await {
             result = result.and(Err(format!("renewal failed: {error}")));
         }
-        let state = self.state(result.as_ref().err().map(String::as_str));
-        self.warn(&state);
-        self.cluster.report(|report| {
+        let state = self.certificate_state(result.as_ref().err().map(String::as_str));
+        self.warn_if_expiring(&state);
+        self.cluster.update_report(|report| {
             if report.certificate.as_ref() != Some(&state) {
                 report.certificate = Some(state.clone());
             }
         });
-        match (result, self.bring_issuer(ca.as_deref()).await) {
+        match (result, self.store_pending_ca(ca.as_deref()).await) {
             (Err(error), _) => {
                 Outcome::Failed(format!("{error}; keeping the previous certificate"))
             }
@@ -304,15 +304,15 @@ impl Reconcile for RenewalLoop {
                 Outcome::Failed(format!("the fleet's intermediate CA is not stored yet: {error}"))
             }
             (Ok(()), Ok(true)) => Outcome::Done,
-            (Ok(()), Ok(false)) => Outcome::later(
-                NO_LEADER_PAUSE,
+            (Ok(()), Ok(false)) => Outcome::defer(
+                NO_LEADER_RETRY_DELAY,
                 "waiting for a leader to store the fleet's intermediate CA",
             ),
         }
     }
 }
 
-fn digests(files: &IdentityFiles) -> std::io::Result<[Digest; 3]> {
+fn file_digests(files: &IdentityFiles) -> std::io::Result<[Digest; 3]> {
     let digest = |path: &Path| {
         std::fs::read(path)
             .map(|bytes| Digest::of(&bytes))

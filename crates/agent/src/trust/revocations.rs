@@ -9,37 +9,37 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use futures_util::future::join_all;
-use hafleet_cluster::{Cluster, Inquiry, LinkState, View};
-use hafleet_identity::revocation::{self, AuthorityId, RevocationList};
+use hafleet_cluster::{Cluster, RevocationQuery, LinkState, View};
+use hafleet_identity::revocation::{self, CaId, RevocationList};
 use hafleet_identity::{Credentials, RevocationError, Revocations};
 use hafleet_kit::file;
 use hafleet_model::{Digest, DocumentKind, NodeId};
-use hafleet_state::{Activation, Outcome, Pace, Peer, Reconcile};
+use hafleet_state::{Activation, Outcome, Schedule, Peer, Reconcile};
 use parking_lot::Mutex;
 use tokio::sync::watch;
 
 /// The loop also wakes on every change of the membership view, so the interval can be long.
-pub(crate) const PACE: Pace = Pace::every_ms(30_000).backoff_ms(1_000, 30_000);
+pub(crate) const SCHEDULE: Schedule = Schedule::every_ms(30_000).backoff_ms(1_000, 30_000);
 
 /// The timeout for fetching one peer's CRLs during the startup check.
-const ANSWER_DEADLINE: Duration = Duration::from_secs(2);
+const STARTUP_FETCH_TIMEOUT: Duration = Duration::from_secs(2);
 /// The time that publishing a CRL waits for the peers to receive it.
-const SPREADING: Duration = Duration::from_secs(5);
+const PROPAGATION_TIMEOUT: Duration = Duration::from_secs(5);
 /// The maximum number of peer digests that are remembered as already merged.
-const MAX_MERGED: usize = 1_000;
-const SUFFIX: &str = ".crl";
+const MAX_MERGED_DIGESTS: usize = 1_000;
+const CRL_SUFFIX: &str = ".crl";
 /// The number of digest digits in a file name, which distinguish the CRLs of one CA.
-const MARK_LEN: usize = 16;
+const DIGEST_PREFIX_LEN: usize = 16;
 
 /// The reason why a CRL was not added to the store.
 #[derive(Debug, thiserror::Error)]
-pub(crate) enum TakeError {
+pub(crate) enum AddCrlError {
     /// The CRL is malformed or not signed by a trusted CA.
     #[error(transparent)]
-    Bad(#[from] RevocationError),
+    Invalid(#[from] RevocationError),
     /// The CRL could not be written to disk, and therefore was not applied.
     #[error("{path}: {source}")]
-    Unkept {
+    Write {
         path: PathBuf,
         source: std::io::Error,
     },
@@ -50,7 +50,7 @@ pub(crate) enum TakeError {
 pub(crate) struct RevocationStore {
     credentials: Arc<Credentials>,
     directory: PathBuf,
-    turn: Arc<Mutex<()>>,
+    write_lock: Arc<Mutex<()>>,
 }
 
 impl RevocationStore {
@@ -68,13 +68,13 @@ impl RevocationStore {
         directory: PathBuf,
         bundle_path: &Path,
     ) -> std::io::Result<Self> {
-        file::make_directory(&directory)?;
+        file::create_dir_all(&directory)?;
         for entry in std::fs::read_dir(&directory)? {
             let path = entry?.path();
             if path.extension().is_none_or(|extension| extension != "crl") {
                 continue;
             }
-            let result = std::fs::read(&path).map(|list| credentials.revoke(&list));
+            let result = std::fs::read(&path).map(|list| credentials.add_crl(&list));
             match result {
                 Ok(Ok(_)) => {}
                 Ok(Err(error)) => {
@@ -88,15 +88,15 @@ impl RevocationStore {
         let store = Self {
             credentials,
             directory,
-            turn: Arc::default(),
+            write_lock: Arc::default(),
         };
-        store.take_beside(bundle_path);
+        store.import_bundle(bundle_path);
         Ok(store)
     }
 
     /// Imports the CRLs that were delivered with this node's certificate. Errors do not prevent startup, because the
     /// peers have the same CRLs.
-    fn take_beside(&self, path: &Path) {
+    fn import_bundle(&self, path: &Path) {
         let bundle = match std::fs::read(path) {
             Ok(bundle) => bundle,
             Err(error) if error.kind() == std::io::ErrorKind::NotFound => return,
@@ -106,7 +106,7 @@ impl RevocationStore {
             }
         };
         for list in revocation::split(&bundle) {
-            if let Err(error) = self.take(&list) {
+            if let Err(error) = self.add(&list) {
                 tracing::warn!(%error, "{}: ignoring a revocation list in this file", path.display());
             }
         }
@@ -117,16 +117,16 @@ impl RevocationStore {
     ///
     /// # Errors
     /// Fails if the CRL is invalid or cannot be written.
-    pub(crate) fn take(&self, list: &[u8]) -> Result<(RevocationList, bool), TakeError> {
-        let _guard = self.turn.lock();
-        let list = self.credentials.examine(list)?;
-        let Some(updated) = self.credentials.revocations().with(list.clone()) else {
+    pub(crate) fn add(&self, list: &[u8]) -> Result<(RevocationList, bool), AddCrlError> {
+        let _guard = self.write_lock.lock();
+        let list = self.credentials.verify_crl(list)?;
+        let Some(updated) = self.credentials.revocations().with_list(list.clone()) else {
             return Ok((list, false));
         };
-        self.keep(list.authority(), updated.of(list.authority().as_str()))?;
-        let is_newer = self.credentials.revoke(list.der())?;
+        self.persist(list.signer(), updated.lists_from(list.signer().as_str()))?;
+        let is_newer = self.credentials.add_crl(list.der())?;
         tracing::info!(
-            authority = %list.authority(),
+            authority = %list.signer(),
             number = list.number(),
             revoked = list.revoked().len(),
             holders = list.holders().len(),
@@ -139,22 +139,22 @@ impl RevocationStore {
     ///
     /// The newest CRL goes to the path that released versions read, and is written last. By then the CRL that it
     /// overwrites either has its own file or is covered by the others.
-    fn keep(
+    fn persist(
         &self,
-        authority: &AuthorityId,
+        authority: &CaId,
         lists: &[Arc<RevocationList>],
-    ) -> Result<(), TakeError> {
+    ) -> Result<(), AddCrlError> {
         let path = |name: String| self.directory.join(name);
         let mut current_paths = Vec::new();
         for (index, list) in lists.iter().enumerate().rev() {
             let digest = Digest::of(list.der()).to_string();
-            let digest = digest.get(..MARK_LEN).unwrap_or_default();
+            let digest = digest.get(..DIGEST_PREFIX_LEN).unwrap_or_default();
             let path = path(match index {
-                0 => format!("{authority}{SUFFIX}"),
-                _ => format!("{authority}-{digest}{SUFFIX}"),
+                0 => format!("{authority}{CRL_SUFFIX}"),
+                _ => format!("{authority}-{digest}{CRL_SUFFIX}"),
             });
             let written = file::write(&path, list.der(), file::PRIVATE);
-            written.map_err(|source| TakeError::Unkept {
+            written.map_err(|source| AddCrlError::Write {
                 path: path.clone(),
                 source,
             })?;
@@ -173,10 +173,10 @@ impl RevocationStore {
     }
 
     /// Gossips the numbers and digests of this node's CRLs.
-    pub(crate) fn tell(&self, cluster: &Cluster) {
+    pub(crate) fn announce(&self, cluster: &Cluster) {
         let revocations = self.credentials.revocations();
         let (numbers, digests) = (revocations.numbers(), revocations.digests());
-        cluster.report(|report| {
+        cluster.update_report(|report| {
             if report.revocation_digests != digests {
                 report.revocations = numbers;
                 report.revocation_digests = digests;
@@ -186,13 +186,13 @@ impl RevocationStore {
 
     /// Waits until all connected peers have this node's CRLs, so that none of them accepts a revoked certificate. Gives
     /// up after [`PROPAGATION_TIMEOUT`]; the remaining peers fetch the CRLs later.
-    pub(crate) async fn wait_for_others(&self, cluster: &Cluster) {
+    pub(crate) async fn wait_for_propagation(&self, cluster: &Cluster) {
         let mut view = cluster.view();
-        let propagated = view.wait_for(|view| self.lacking(view).next().is_none());
-        let in_time = tokio::time::timeout(SPREADING, propagated).await.is_ok();
+        let propagated = view.wait_for(|view| self.out_of_sync_peers(view).next().is_none());
+        let in_time = tokio::time::timeout(PROPAGATION_TIMEOUT, propagated).await.is_ok();
         if !in_time {
             let view = Arc::clone(&cluster.view().borrow());
-            let nodes: Vec<_> = self.lacking(&view).map(NodeId::as_str).collect();
+            let nodes: Vec<_> = self.out_of_sync_peers(&view).map(NodeId::as_str).collect();
             tracing::warn!(
                 nodes = nodes.join(", "),
                 "these nodes do not have the latest revocation list yet"
@@ -201,7 +201,7 @@ impl RevocationStore {
     }
 
     /// Returns the connected peers that have not reported the same CRLs as this node.
-    fn lacking<'a>(&self, view: &'a View) -> impl Iterator<Item = &'a NodeId> {
+    fn out_of_sync_peers<'a>(&self, view: &'a View) -> impl Iterator<Item = &'a NodeId> {
         let revocations = self.credentials.revocations();
         let (numbers, digests) = (revocations.numbers(), revocations.digests());
         let connected = view
@@ -223,7 +223,7 @@ impl RevocationStore {
     /// Returns the CRLs of `authority` in DER, newest first.
     pub(crate) fn lists(&self, authority: &str) -> Vec<Vec<u8>> {
         let revocations = self.credentials.revocations();
-        let lists = revocations.of(authority).iter();
+        let lists = revocations.lists_from(authority).iter();
         lists.map(|list| list.der().to_vec()).collect()
     }
 }
@@ -235,7 +235,7 @@ pub(crate) struct RevocationLoop {
     store: RevocationStore,
     cluster: Cluster,
     view: watch::Receiver<Arc<View>>,
-    inquiry: Inquiry,
+    startup_query: RevocationQuery,
     /// The digests of peers' CRL sets that have already been merged into the store.
     merged: BTreeSet<Digest>,
 }
@@ -248,29 +248,29 @@ impl RevocationLoop {
             store,
             view: cluster.view(),
             cluster,
-            inquiry: Inquiry::new(may_time_out, Instant::now()),
+            startup_query: RevocationQuery::new(may_time_out, Instant::now()),
             merged: BTreeSet::new(),
         }
     }
 
     /// Fetches and adds all CRLs of `authority` that `node` has.
     async fn fetch(&self, node: &NodeId, authority: &str) -> Result<(), String> {
-        let peer = Peer::to(&self.cluster, node).map_err(|error| error.to_string())?;
+        let peer = Peer::new(&self.cluster, node).map_err(|error| error.to_string())?;
         for list in peer.revocations(authority).await? {
-            self.store.take(&list).map_err(|error| error.to_string())?;
+            self.store.add(&list).map_err(|error| error.to_string())?;
         }
         Ok(())
     }
 
     /// Fetches the CRLs of all trusted CAs from `node`. Returns whether that succeeded in time.
-    async fn ask(&self, node: &NodeId) -> bool {
+    async fn fetch_all(&self, node: &NodeId) -> bool {
         let fetch_all = async {
-            for authority in self.store.credentials.authorities() {
+            for authority in self.store.credentials.ca_ids() {
                 self.fetch(node, authority.as_str()).await?;
             }
             Ok::<_, String>(())
         };
-        let result = tokio::time::timeout(ANSWER_DEADLINE, fetch_all).await;
+        let result = tokio::time::timeout(STARTUP_FETCH_TIMEOUT, fetch_all).await;
         matches!(result, Ok(Ok(())))
     }
 
@@ -278,17 +278,17 @@ impl RevocationLoop {
     /// check finishes.
     ///
     /// Returns the remaining time to wait for other peers, if a timeout is running.
-    async fn ask_first(&mut self) -> Option<Duration> {
+    async fn run_startup_check(&mut self) -> Option<Duration> {
         let view = Arc::clone(&self.view.borrow_and_update());
-        let nodes = self.inquiry.to_ask(&view);
-        let responses = join_all(nodes.iter().map(|node| self.ask(node))).await;
+        let nodes = self.startup_query.pending_peers(&view);
+        let responses = join_all(nodes.iter().map(|node| self.fetch_all(node))).await;
         let now = Instant::now();
         for (node, has_responded) in nodes.into_iter().zip(responses) {
             if has_responded {
-                self.inquiry.answered(node, now);
+                self.startup_query.record_response(node, now);
             }
         }
-        let remaining = self.inquiry.left(&view, now)?;
+        let remaining = self.startup_query.remaining(&view, now)?;
         if !remaining.is_zero() {
             return Some(remaining);
         }
@@ -304,10 +304,10 @@ impl RevocationLoop {
     async fn catch_up(&mut self) -> Result<(), String> {
         let view = Arc::clone(&self.view.borrow_and_update());
         let mut result = Ok(());
-        for source in leads(&view, &self.store.credentials.revocations(), &self.merged) {
+        for source in crl_sources(&view, &self.store.credentials.revocations(), &self.merged) {
             match self.fetch(&source.node, &source.authority).await {
                 Ok(()) => {
-                    if self.merged.len() >= MAX_MERGED {
+                    if self.merged.len() >= MAX_MERGED_DIGESTS {
                         self.merged.clear();
                     }
                     self.merged.extend(source.digest);
@@ -321,7 +321,7 @@ impl RevocationLoop {
 
 /// A peer that may have CRLs that this node lacks.
 #[derive(Debug, PartialEq, Eq)]
-pub(crate) struct Lead {
+pub(crate) struct CrlSource {
     pub(crate) node: NodeId,
     pub(crate) authority: String,
     /// The number of the peer's newest CRL from this CA.
@@ -332,7 +332,7 @@ pub(crate) struct Lead {
 
 /// Returns the peers that have a newer CRL than `local`, or the same number with a different digest that is not in
 /// `merged`. An empty result means that this node is up to date.
-pub(crate) fn leads(view: &View, local: &Revocations, merged: &BTreeSet<Digest>) -> Vec<Lead> {
+pub(crate) fn crl_sources(view: &View, local: &Revocations, merged: &BTreeSet<Digest>) -> Vec<CrlSource> {
     let (numbers, digests) = (local.numbers(), local.digests());
     let mut sources = Vec::new();
     for peer in view.live_peers() {
@@ -343,7 +343,7 @@ pub(crate) fn leads(view: &View, local: &Revocations, merged: &BTreeSet<Digest>)
                 digests.get(authority) != Some(&digest) && !merged.contains(&digest)
             });
             if *number > local_number || (*number == local_number && differs) {
-                sources.push(Lead {
+                sources.push(CrlSource {
                     node: peer.report.id.clone(),
                     authority: authority.clone(),
                     number: *number,
@@ -365,15 +365,15 @@ impl Reconcile for RevocationLoop {
     }
 
     async fn reconcile(&mut self, _: Activation) -> Outcome {
-        let remaining = match self.cluster.revocation_check().is_over() {
+        let remaining = match self.cluster.revocation_check().is_finished() {
             true => None,
-            false => self.ask_first().await,
+            false => self.run_startup_check().await,
         };
         let result = self.catch_up().await;
-        self.store.tell(&self.cluster);
+        self.store.announce(&self.cluster);
         match (result, remaining) {
             (Err(failure), _) => Outcome::Failed(failure),
-            (Ok(()), Some(remaining)) => Outcome::later(
+            (Ok(()), Some(remaining)) => Outcome::defer(
                 remaining,
                 "waiting for revocation lists from the seeds",
             ),

@@ -4,13 +4,13 @@ use std::time::SystemTime;
 
 use hafleet_cluster::leadership::Role;
 use hafleet_cluster::machines::blank_report;
-use hafleet_cluster::{LinkState, Liveness, Member, Standing};
-use hafleet_identity::{Authority, Holder, IdentityFiles, IssueRequest, Principal, RevokeRequest};
+use hafleet_cluster::{LinkState, Liveness, Member, LeadershipStatus};
+use hafleet_identity::{RootCa, Holder, IdentityFiles, IssueRequest, Principal, RevokeRequest};
 use hafleet_model::FleetName;
 
 use super::*;
 
-fn credentials(root_ca: &Authority) -> Arc<Credentials> {
+fn credentials(root_ca: &RootCa) -> Arc<Credentials> {
     let node = Principal::Node(NodeId::new("lb1").unwrap());
     let issued = root_ca.issue(&IssueRequest::new(node)).unwrap();
     let pem = [
@@ -29,7 +29,7 @@ fn open_in(credentials: &Arc<Credentials>, directory: &Path) -> RevocationStore 
 }
 
 /// Returns a CRL that revokes the node `holder` and builds on no earlier CRL.
-fn list_of(root_ca: &Authority, holder: &str) -> String {
+fn crl_revoking(root_ca: &RootCa, holder: &str) -> String {
     let request = RevokeRequest {
         holders: vec![Holder::Node(NodeId::new(holder).unwrap())],
         ..RevokeRequest::default()
@@ -39,7 +39,7 @@ fn list_of(root_ca: &Authority, holder: &str) -> String {
 
 #[test]
 fn crl_survives_restart_and_is_not_replaced_by_an_older_one() {
-    let root_ca = Authority::create(FleetName::new("shop").unwrap()).unwrap();
+    let root_ca = RootCa::create(FleetName::new("shop").unwrap()).unwrap();
     let directory = tempfile::tempdir().unwrap();
     let store_directory = directory.path().join("revocations");
     let open = || {
@@ -47,52 +47,52 @@ fn crl_survives_restart_and_is_not_replaced_by_an_older_one() {
         (open_in(&credentials, &store_directory), credentials)
     };
     let (store, original) = open();
-    let certificate = original.facts().revocable();
+    let certificate = original.certificate_details().revocation_key();
     let empty_request = RevokeRequest::default();
     let first = root_ca.revoke(None, &empty_request, SystemTime::now()).unwrap();
-    let (parsed, is_newer) = store.take(first.as_bytes()).unwrap();
+    let (parsed, is_newer) = store.add(first.as_bytes()).unwrap();
     assert!(is_newer);
     let second = root_ca
         .revoke(
             Some(&parsed),
-            &vec![original.facts().serial].into(),
+            &vec![original.certificate_details().serial].into(),
             SystemTime::now(),
         )
         .unwrap();
-    assert!(store.take(second.as_bytes()).unwrap().1);
-    assert!(!store.take(first.as_bytes()).unwrap().1);
+    assert!(store.add(second.as_bytes()).unwrap().1);
+    assert!(!store.add(first.as_bytes()).unwrap().1);
 
     let (store, reloaded) = open();
     assert!(reloaded.revocations().is_revoked(&certificate));
-    assert!(!store.take(first.as_bytes()).unwrap().1);
-    let authority_id = parsed.authority().as_str();
+    assert!(!store.add(first.as_bytes()).unwrap().1);
+    let authority_id = parsed.signer().as_str();
     let lists = store.lists(authority_id);
     assert_eq!(lists.len(), 1);
-    assert_eq!(reloaded.examine(&lists[0]).unwrap().number(), 2);
+    assert_eq!(reloaded.verify_crl(&lists[0]).unwrap().number(), 2);
     assert!(store.lists("0").is_empty());
 }
 
 #[test]
 fn crl_is_not_applied_if_the_write_fails() {
-    let root_ca = Authority::create(FleetName::new("shop").unwrap()).unwrap();
+    let root_ca = RootCa::create(FleetName::new("shop").unwrap()).unwrap();
     let directory = tempfile::tempdir().unwrap();
     let node_credentials = credentials(&root_ca);
     let store_directory = directory.path().join("revocations");
     let store = open_in(&node_credentials, &store_directory);
     std::fs::remove_dir(&store_directory).unwrap();
     let list = root_ca
-        .revoke(None, &vec![node_credentials.facts().serial].into(), SystemTime::now())
+        .revoke(None, &vec![node_credentials.certificate_details().serial].into(), SystemTime::now())
         .unwrap();
     assert!(matches!(
-        store.take(list.as_bytes()),
-        Err(TakeError::Unkept { .. })
+        store.add(list.as_bytes()),
+        Err(AddCrlError::Write { .. })
     ));
-    assert!(!node_credentials.revocations().is_revoked(&node_credentials.facts().revocable()));
+    assert!(!node_credentials.revocations().is_revoked(&node_credentials.certificate_details().revocation_key()));
 }
 
 #[test]
 fn corrupt_crl_file_is_ignored() {
-    let root_ca = Authority::create(FleetName::new("shop").unwrap()).unwrap();
+    let root_ca = RootCa::create(FleetName::new("shop").unwrap()).unwrap();
     let directory = tempfile::tempdir().unwrap();
     std::fs::write(directory.path().join("0.crl"), b"flipped bits").unwrap();
     let store = open_in(&credentials(&root_ca), directory.path());
@@ -101,14 +101,14 @@ fn corrupt_crl_file_is_ignored() {
 
 #[test]
 fn independent_crls_are_kept_until_one_covers_them_all() {
-    let root_ca = Authority::create(FleetName::new("shop").unwrap()).unwrap();
+    let root_ca = RootCa::create(FleetName::new("shop").unwrap()).unwrap();
     let directory = tempfile::tempdir().unwrap();
     let original = credentials(&root_ca);
     let store = open_in(&original, directory.path());
     for holder in ["lb3", "lb4"] {
         assert!(
             store
-                .take(list_of(&root_ca, holder).as_bytes())
+                .add(crl_revoking(&root_ca, holder).as_bytes())
                 .unwrap()
                 .1
         );
@@ -126,16 +126,16 @@ fn independent_crls_are_kept_until_one_covers_them_all() {
     let both = both.iter().map(|list| &**list);
     let empty_request = RevokeRequest::default();
     let combined = root_ca.revoke(both, &empty_request, SystemTime::now()).unwrap();
-    assert!(store.take(combined.as_bytes()).unwrap().1);
+    assert!(store.add(combined.as_bytes()).unwrap().1);
     assert_eq!(file_count(), 1);
 }
 
 #[test]
 fn bundled_crls_apply_at_startup() {
-    let root_ca = Authority::create(FleetName::new("shop").unwrap()).unwrap();
+    let root_ca = RootCa::create(FleetName::new("shop").unwrap()).unwrap();
     let directory = tempfile::tempdir().unwrap();
     let bundle_path = directory.path().join("revocations.pem");
-    let lists = [list_of(&root_ca, "lb3"), list_of(&root_ca, "lb4")];
+    let lists = [crl_revoking(&root_ca, "lb3"), crl_revoking(&root_ca, "lb4")];
     std::fs::write(&bundle_path, lists.concat()).unwrap();
     let node_credentials = credentials(&root_ca);
     let store_directory = directory.path().join("revocations");
@@ -145,7 +145,7 @@ fn bundled_crls_apply_at_startup() {
 }
 
 /// Returns a view with a single peer that advertises `revocations`.
-fn seen(revocations: &Revocations, reports_digests: bool) -> View {
+fn view_with_peer(revocations: &Revocations, reports_digests: bool) -> View {
     let mut report = blank_report(
         NodeId::new("lb2").unwrap(),
         1,
@@ -161,14 +161,14 @@ fn seen(revocations: &Revocations, reports_digests: bool) -> View {
         last_seen_ms: 0,
         is_self: false,
         link: Some(LinkState::Connected),
-        lost: BTreeMap::new(),
+        conflict_digests: BTreeMap::new(),
         is_counted: true,
     };
     View {
         members: vec![member],
-        unmet_seeds: Vec::new(),
-        seeds_short: None,
-        leadership: Standing {
+        unreached_seeds: Vec::new(),
+        seed_shortfall: None,
+        leadership: LeadershipStatus {
             role: Role::Settling { reason: "a test" },
             leader: None,
             term: hafleet_model::Term(0),
@@ -178,17 +178,17 @@ fn seen(revocations: &Revocations, reports_digests: bool) -> View {
 
 #[test]
 fn crls_are_fetched_from_peers_that_may_have_missing_ones() {
-    let root_ca = Authority::create(FleetName::new("shop").unwrap()).unwrap();
+    let root_ca = RootCa::create(FleetName::new("shop").unwrap()).unwrap();
     let [none, lb3, lb4, both] = [&[][..], &["lb3"], &["lb4"], &["lb3", "lb4"]].map(|holders| {
         let local = credentials(&root_ca);
         for holder in holders {
-            local.revoke(list_of(&root_ca, holder).as_bytes()).unwrap();
+            local.add_crl(crl_revoking(&root_ca, holder).as_bytes()).unwrap();
         }
         local.revocations()
     });
     let mut merged = BTreeSet::new();
     let source_count = |local: &Revocations, peer: &Revocations, merged: &BTreeSet<Digest>| {
-        leads(&seen(peer, true), local, merged).len()
+        crl_sources(&view_with_peer(peer, true), local, merged).len()
     };
     assert_eq!(source_count(&none, &lb3, &merged), 1);
     assert_eq!(source_count(&lb3, &none, &merged), 0);
@@ -200,6 +200,6 @@ fn crls_are_fetched_from_peers_that_may_have_missing_ones() {
     merged.extend(lb3.digests().into_values());
     assert_eq!(source_count(&both, &lb3, &merged), 0);
     // A peer that reports only numbers is queried only if its number is higher.
-    assert_eq!(leads(&seen(&lb3, false), &none, &merged).len(), 1);
-    assert_eq!(leads(&seen(&lb4, false), &lb3, &merged).len(), 0);
+    assert_eq!(crl_sources(&view_with_peer(&lb3, false), &none, &merged).len(), 1);
+    assert_eq!(crl_sources(&view_with_peer(&lb4, false), &lb3, &merged).len(), 0);
 }

@@ -4,24 +4,24 @@ use std::path::Path;
 use std::sync::Arc;
 use std::time::SystemTime;
 
-use hafleet_api::call::{Answer, Intent, author, caller, note};
+use hafleet_api::call::{RpcResult, WriteIntent, author, caller, audit_context};
 use hafleet_api::{Failure, v1};
 use hafleet_controllers::certificates::writer::CertificateWriter;
-use hafleet_identity::certificate::{self, CertificateFacts};
-use hafleet_identity::{Caller, Issuer, RevokeRequest};
+use hafleet_identity::certificate::{self, CertificateDetails};
+use hafleet_identity::{Caller, IntermediateCa, RevokeRequest};
 use hafleet_model::{NodeId, with_causes};
 use hafleet_state::{Fleet, Peer};
 use tonic::{Request, Response, Status};
 
-use super::joins::Issuing;
-use super::revocations::{RevocationStore, TakeError};
+use super::joins::Enrollment;
+use super::revocations::{RevocationStore, AddCrlError};
 
 /// The handles that the certificate, revocation and join RPCs need.
 #[derive(Clone)]
 pub(crate) struct TrustApi {
     pub(crate) fleet: Fleet,
     pub(crate) revocations: RevocationStore,
-    pub(crate) issuing: Arc<Issuing>,
+    pub(crate) enrollment: Arc<Enrollment>,
     pub(crate) certificates: CertificateWriter,
 }
 
@@ -29,33 +29,33 @@ pub(crate) struct TrustApi {
 pub(crate) async fn publish_revocations(
     trust: &TrustApi,
     request: Request<v1::PublishRevocationsRequest>,
-) -> Answer<v1::PublishRevocationsResponse> {
-    let published = taken(trust, &request.get_ref().list).await?;
+) -> RpcResult<v1::PublishRevocationsResponse> {
+    let published = publish_crl(trust, &request.get_ref().list).await?;
     let v1::PublishRevocationsResponse {
         authority, number, ..
     } = &published;
-    note(&request).about(format!("list {number} of {authority}"));
+    audit_context(&request).set_subject(format!("list {number} of {authority}"));
     Ok(Response::new(published))
 }
 
 /// Adds a CRL and waits briefly for the peers to receive it, so that the next write, such as a new key, is safe from
 /// the revoked holders.
-pub(crate) async fn taken(
+pub(crate) async fn publish_crl(
     trust: &TrustApi,
     list: &[u8],
 ) -> Result<v1::PublishRevocationsResponse, Failure> {
-    let result = trust.revocations.take(list);
+    let result = trust.revocations.add(list);
     let (list, is_newer) = result.map_err(|error| match error {
-        TakeError::Bad(error) => Failure::invalid("list", error.to_string()),
-        error @ TakeError::Unkept { .. } => Failure::Internal(error.to_string()),
+        AddCrlError::Invalid(error) => Failure::invalid("list", error.to_string()),
+        error @ AddCrlError::Write { .. } => Failure::Internal(error.to_string()),
     })?;
-    trust.revocations.tell(&trust.fleet.cluster);
+    trust.revocations.announce(&trust.fleet.cluster);
     trust
         .revocations
-        .wait_for_others(&trust.fleet.cluster)
+        .wait_for_propagation(&trust.fleet.cluster)
         .await;
     Ok(v1::PublishRevocationsResponse {
-        authority: list.authority().to_string(),
+        authority: list.signer().to_string(),
         number: list.number(),
         revoked: u32::try_from(list.revoked().len()).unwrap_or(u32::MAX),
         unchanged: !is_newer,
@@ -66,7 +66,7 @@ pub(crate) async fn taken(
 pub(crate) async fn get_revocations(
     trust: &TrustApi,
     request: Request<v1::GetRevocationsRequest>,
-) -> Answer<v1::GetRevocationsResponse> {
+) -> RpcResult<v1::GetRevocationsResponse> {
     let authority = &request.get_ref().authority;
     let mut lists = trust.revocations.lists(authority).into_iter();
     let list = lists.next().ok_or_else(|| {
@@ -83,8 +83,8 @@ pub(crate) async fn get_revocations(
 pub(crate) async fn create_token(
     trust: &TrustApi,
     request: Request<v1::CreateJoinTokenRequest>,
-) -> Answer<v1::CreateJoinTokenResponse> {
-    let (note, author) = (note(&request), caller(&request)?.clone());
+) -> RpcResult<v1::CreateJoinTokenResponse> {
+    let (note, author) = (audit_context(&request), caller(&request)?.clone());
     if trust.confirm_caller(&author).await?.is_temporary {
         // A node's key grants permanent admin access.
         return Err(Failure::TemporaryCertificate("cannot create join tokens").into());
@@ -94,14 +94,14 @@ pub(crate) async fn create_token(
         "" => "any new node".to_owned(),
         node => node.to_owned(),
     };
-    note.about(node.as_str());
+    note.set_subject(node.as_str());
     let may_create_here = request.issuer.is_empty() || request.issuer == trust.fleet.node.as_str();
-    let created = match may_create_here && trust.issuing.issuer().is_ok() {
-        true => trust.issuing.create(&request, &author).await?,
-        false => trust.create_token_elsewhere(request).await?,
+    let created = match may_create_here && trust.enrollment.signing_ca().is_ok() {
+        true => trust.enrollment.create_token(&request, &author).await?,
+        false => trust.create_token_on_peer(request).await?,
     };
     if let Some(info) = &created.info {
-        note.about(format!("{} for {node}", info.id));
+        note.set_subject(format!("{} for {node}", info.id));
     }
     Ok(Response::new(created))
 }
@@ -110,19 +110,19 @@ pub(crate) async fn create_token(
 pub(crate) async fn list_tokens(
     trust: &TrustApi,
     request: Request<v1::ListJoinTokensRequest>,
-) -> Answer<v1::ListJoinTokensResponse> {
+) -> RpcResult<v1::ListJoinTokensResponse> {
     let mut response = v1::ListJoinTokensResponse {
-        tokens: trust.issuing.list(),
+        tokens: trust.enrollment.list_tokens(),
         missing: Vec::new(),
     };
     if !request.get_ref().this_node_only {
         let fetch_tokens = |node: NodeId| async move {
-            match Peer::to(&trust.fleet.cluster, &node) {
+            match Peer::new(&trust.fleet.cluster, &node) {
                 Ok(peer) => peer.tokens().await,
                 Err(error) => Err(format!("{node}: {error}")),
             }
         };
-        response.missing = trust.fleet.ask_others(fetch_tokens, &mut response.tokens).await;
+        response.missing = trust.fleet.query_peers(fetch_tokens, &mut response.tokens).await;
     }
     Ok(Response::new(response))
 }
@@ -131,25 +131,25 @@ pub(crate) async fn list_tokens(
 pub(crate) async fn remove_token(
     trust: &TrustApi,
     request: Request<v1::RemoveJoinTokenRequest>,
-) -> Answer<v1::RemoveJoinTokenResponse> {
-    let note = note(&request);
+) -> RpcResult<v1::RemoveJoinTokenResponse> {
+    let note = audit_context(&request);
     let v1::RemoveJoinTokenRequest { id, this_node_only } = request.into_inner();
-    note.about(id.as_str());
+    note.set_subject(id.as_str());
     let removed_by = |issuer: &NodeId| {
         Ok(Response::new(v1::RemoveJoinTokenResponse {
             issuer: issuer.to_string(),
         }))
     };
-    if trust.issuing.remove(&id)? {
+    if trust.enrollment.remove_token(&id)? {
         return removed_by(&trust.fleet.node);
     }
     let peers = if this_node_only {
         Vec::new()
     } else {
-        trust.fleet.others()
+        trust.fleet.live_peers()
     };
     for issuer in peers {
-        if Peer::to(&trust.fleet.cluster, &issuer)?
+        if Peer::new(&trust.fleet.cluster, &issuer)?
             .remove_token(&id)
             .await?
         {
@@ -163,39 +163,39 @@ pub(crate) async fn remove_token(
 pub(crate) async fn put_issuer(
     trust: &TrustApi,
     request: Request<v1::PutIssuerRequest>,
-) -> Answer<v1::WriteCertificateResponse> {
-    let (note, author) = (note(&request), author(&request)?);
+) -> RpcResult<v1::WriteCertificateResponse> {
+    let (note, author) = (audit_context(&request), author(&request)?);
     let is_node = caller(&request)?.identity.node_id().is_some();
     let request = request.into_inner();
     let pem = [&*request.certificate_pem, &request.key_pem];
     let files = ["certificate_pem", "key_pem"].map(Path::new);
-    let ca = Issuer::from_pem(&trust.fleet.name, pem, files);
+    let ca = IntermediateCa::from_pem(&trust.fleet.name, pem, files);
     let ca = ca.map_err(|error| Failure::invalid("certificate_pem", error.to_string()))?;
-    note.about(ca.facts().serial.to_string());
-    let intent = Intent::new(author, request.comment, false);
+    note.set_subject(ca.details().serial.to_string());
+    let intent = WriteIntent::new(author, request.comment, false);
     let credentials = trust.revocations.credentials();
     let replace = request.replace && !is_node;
-    let user_crls = credentials.lists_by_issuers();
+    let user_crls = credentials.intermediate_ca_crls();
     let put = trust
         .certificates
-        .put_issuer(&ca, credentials, replace, &intent);
+        .put_intermediate_ca(&ca, credentials, replace, &intent);
     let written = put.await?;
     if !user_crls.is_empty() && !written.is_unchanged {
         // Users whom the old CA revoked must stay revoked.
         let previous_crls = user_crls.iter().map(AsRef::as_ref);
         let list = ca.revoke(previous_crls, &RevokeRequest::default(), SystemTime::now());
         let list = list.map_err(|error| Failure::Internal(with_causes(&error)))?;
-        credentials.know_issuer(ca);
-        taken(trust, list.as_bytes()).await?;
+        credentials.set_intermediate_ca(ca);
+        publish_crl(trust, list.as_bytes()).await?;
     }
-    Ok(written.answer(&note))
+    Ok(written.into_response(&note))
 }
 
 /// Issues a certificate for the caller's new key, with the same names as the current certificate.
 pub(crate) async fn renew(
     trust: &TrustApi,
     request: Request<v1::RenewCertificateRequest>,
-) -> Answer<v1::RenewCertificateResponse> {
+) -> RpcResult<v1::RenewCertificateResponse> {
     let caller = caller(&request)?.clone();
     if let Some(node) = &caller.via {
         // The relaying node could substitute a key of its own.
@@ -203,9 +203,9 @@ pub(crate) async fn renew(
         return Err(Status::permission_denied(message));
     }
     trust.confirm_caller(&caller).await?;
-    trust.issuing.issuer().map_err(Failure::NoIssuer)?;
+    trust.enrollment.signing_ca().map_err(Failure::NoIntermediateCa)?;
     Ok(Response::new(v1::RenewCertificateResponse {
-        certificate_pem: trust.issuing.renew(&caller, &request.get_ref().request)?,
+        certificate_pem: trust.enrollment.renew(&caller, &request.get_ref().request)?,
         revocations_pem: trust.revocations.credentials().revocations().to_pem(),
     }))
 }
@@ -216,14 +216,14 @@ impl TrustApi {
     ///
     /// An agent accepts connections as soon as it starts, and may have missed revocations while it was down. This
     /// method waits until the agent has fetched them from the reachable peers.
-    pub(crate) async fn confirm_caller(&self, caller: &Caller) -> Result<CertificateFacts, Status> {
+    pub(crate) async fn confirm_caller(&self, caller: &Caller) -> Result<CertificateDetails, Status> {
         // The first node of a new fleet has no peers to wait for.
         if self.fleet.specs.document().is_some() {
-            self.fleet.cluster.revocation_check().over().await;
+            self.fleet.cluster.revocation_check().finished().await;
         }
-        let details = certificate::facts(&caller.certificate);
+        let details = certificate::parse_der(&caller.certificate);
         let details = details.map_err(|error| Failure::Internal(error.to_string()))?;
-        match (self.revocations.credentials().revocations()).is_revoked(&details.revocable()) {
+        match (self.revocations.credentials().revocations()).is_revoked(&details.revocation_key()) {
             true => Err(Status::permission_denied(
                 "your certificate has been revoked",
             )),
@@ -231,16 +231,16 @@ impl TrustApi {
         }
     }
 
-    async fn create_token_elsewhere(
+    async fn create_token_on_peer(
         &self,
         request: v1::CreateJoinTokenRequest,
     ) -> Result<v1::CreateJoinTokenResponse, Failure> {
-        let mut candidates = self.issuers();
+        let mut candidates = self.peers_accepting_joins();
         if !request.issuer.is_empty() {
             candidates.retain(|node| node.as_str() == request.issuer);
         }
         let Some(issuer) = candidates.first() else {
-            return Err(Failure::NoIssuer(match request.issuer.as_str() {
+            return Err(Failure::NoIntermediateCa(match request.issuer.as_str() {
                 "" => "no live node has an intermediate CA".to_owned(),
                 requested => format!("node {requested} is not live or has no intermediate CA"),
             }));
@@ -249,12 +249,12 @@ impl TrustApi {
             issuer: issuer.to_string(),
             ..request
         };
-        let peer = Peer::to(&self.fleet.cluster, issuer)?;
+        let peer = Peer::new(&self.fleet.cluster, issuer)?;
         peer.create_token(request).await
     }
 
     /// Returns the live peers whose join listener is open, because they have a per-node CA or a valid token.
-    fn issuers(&self) -> Vec<NodeId> {
+    fn peers_accepting_joins(&self) -> Vec<NodeId> {
         let view = self.fleet.cluster.view();
         let view = view.borrow();
         let live = view.live_peers();

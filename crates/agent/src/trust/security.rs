@@ -17,46 +17,46 @@ use rustix::process::geteuid;
 
 use super::revocations;
 use crate::config::Config;
-use crate::health::{machines, outdated};
+use crate::health::{condition_problems, outdated_haproxy_problem};
 
 /// The file name that `hafleet pki init` uses for the root CA's key.
-const AUTHORITY_KEY: &str = "ca-key.pem";
+const ROOT_CA_KEY_NAME: &str = "ca-key.pem";
 /// The path at which `hafleet init` leaves the root CA's key.
-const LEFT_BY_INIT: &str = "/etc/hafleet/authority/ca-key.pem";
+const INIT_ROOT_CA_KEY_PATH: &str = "/etc/hafleet/authority/ca-key.pem";
 /// The IDs of the `hafleet status` problems that are also security problems.
-const ALSO_HERE: [&str; 2] = ["elb-in-clear", "server-on-loopback"];
+const STATUS_PROBLEM_IDS: [&str; 2] = ["elb-in-clear", "server-on-loopback"];
 /// The clock skew, in seconds, at which AWS and name servers start to reject signed requests.
-const REFUSED_CLOCK_S: u64 = 300;
+const CRITICAL_CLOCK_SKEW_S: u64 = 300;
 
 /// The security checks of this node, with the parts of the agent configuration that they need.
 #[derive(Debug, Clone)]
-pub(crate) struct Guarded {
+pub(crate) struct SecurityChecker {
     node: NodeId,
     key: PathBuf,
     /// The paths at which the root CA's key may have been copied to this node or left behind.
-    authority_keys: [PathBuf; 2],
+    root_ca_key_paths: [PathBuf; 2],
     /// The local users, other than root, who may change HAProxy's configuration without a token.
     local_users: Vec<String>,
     /// The directory of the ELB access logs.
     access_logs: Option<PathBuf>,
     /// The path of the agent's binary at startup.
-    program: Option<PathBuf>,
+    agent_binary: Option<PathBuf>,
 }
 
-impl Guarded {
+impl SecurityChecker {
     pub(crate) fn new(config: &Config) -> Self {
         let users = config.lb_agent.as_ref().map(|lb_agent| lb_agent.local_users().0);
-        let users = users.iter().flat_map(|users| users.besides_root());
+        let users = users.iter().flat_map(|users| users.non_root_labels());
         Self {
             node: config.node_id.clone(),
             key: config.tls.key.clone(),
-            authority_keys: [
-                config.tls.ca.with_file_name(AUTHORITY_KEY),
-                LEFT_BY_INIT.into(),
+            root_ca_key_paths: [
+                config.tls.ca.with_file_name(ROOT_CA_KEY_NAME),
+                INIT_ROOT_CA_KEY_PATH.into(),
             ],
             local_users: users.map(str::to_owned).collect(),
             access_logs: config.elb.as_ref().and_then(|elb| elb.access_logs.clone()),
-            program: std::env::current_exe().ok(),
+            agent_binary: std::env::current_exe().ok(),
         }
     }
 
@@ -69,31 +69,31 @@ impl Guarded {
     ) -> Vec<Problem> {
         let view = cluster.view().borrow().clone();
         let inspector = &renderer.inspector;
-        let binaries = [self.program.as_deref(), inspector.program()];
+        let binaries = [self.agent_binary.as_deref(), inspector.binary_path()];
         let problems = [
-            self.readable_key(),
-            self.authority_key(),
-            self.local_users(),
-            self.access_logs(),
-            self.reached_agent(renderer),
-            self.open_secrets(cluster),
-            self.secrets_of_revoked(cluster, &view, revocations),
-            self.root(inspector),
+            self.check_key_permissions(),
+            self.check_root_ca_key(),
+            self.check_local_users(),
+            self.check_access_logs(),
+            self.check_agent_exposure(renderer),
+            self.check_secrets_encrypted(cluster),
+            self.check_secrets_recipients(cluster, &view, revocations),
+            self.check_haproxy_user(inspector),
             geteuid()
                 .is_root()
-                .then(|| self.open_program(binaries))
+                .then(|| self.check_binary_permissions(binaries))
                 .flatten(),
-            self.unbounded_checks(inspector),
-            self.missing_revocations(&view, revocations),
-            self.nameless_fleet(&view),
-            self.clock(&view),
+            self.check_sandbox(inspector),
+            self.check_revocations(&view, revocations),
+            self.check_fleet_identity(&view),
+            self.check_clock_skew(&view),
         ];
-        let status_problems = machines(view.own().into_iter());
+        let status_problems = condition_problems(view.local_member().into_iter());
         let status_problems = status_problems
             .into_iter()
-            .filter(|problem| ALSO_HERE.contains(&&*problem.id));
-        let own = view.own().into_iter();
-        let outdated = outdated(own.map(|own| &*own.report)).map(|problem| Problem {
+            .filter(|problem| STATUS_PROBLEM_IDS.contains(&&*problem.id));
+        let own = view.local_member().into_iter();
+        let outdated = outdated_haproxy_problem(own.map(|own| &*own.report)).map(|problem| Problem {
             sentence: "The running HAProxy is older than the installed version".to_owned(),
             next: "hafleet node reload NODE".to_owned(),
             ..problem
@@ -116,7 +116,7 @@ impl Guarded {
         }
     }
 
-    fn readable_key(&self) -> Option<Problem> {
+    fn check_key_permissions(&self) -> Option<Problem> {
         let mode = std::fs::metadata(&self.key).ok()?.permissions().mode();
         let path = self.key.display();
         (mode & 0o007 != 0).then(|| {
@@ -129,9 +129,9 @@ impl Guarded {
         })
     }
 
-    fn authority_key(&self) -> Option<Problem> {
+    fn check_root_ca_key(&self) -> Option<Problem> {
         // If root left the key in a directory that the agent's user cannot search, assume that it is still there.
-        let mut keys = self.authority_keys.iter();
+        let mut keys = self.root_ca_key_paths.iter();
         let key = keys.find(|key| key.try_exists().unwrap_or(true))?;
         let texts = [
             "The root CA's key is on a load balancer".to_owned(),
@@ -141,7 +141,7 @@ impl Guarded {
         Some(self.problem("authority-key-here", Level::Warning, texts))
     }
 
-    fn local_users(&self) -> Option<Problem> {
+    fn check_local_users(&self) -> Option<Problem> {
         (!self.local_users.is_empty()).then(|| {
             let texts = [
                 format!(
@@ -157,13 +157,13 @@ impl Guarded {
     }
 
     /// Detects world-readable access logs, which agents up to 0.2.0 wrote.
-    fn access_logs(&self) -> Option<Problem> {
+    fn check_access_logs(&self) -> Option<Problem> {
         let directory = self.access_logs.as_ref()?;
         let texts = [
             "Access logs are world-readable".to_owned(),
             format!(
                 "Request URLs may contain tokens, for example in {}",
-                open_file(directory)?.display()
+                find_world_readable_file(directory)?.display()
             ),
             format!("chmod -R o= {}", directory.display()),
         ];
@@ -172,7 +172,7 @@ impl Guarded {
 
     /// Detects a spec that routes clients to an agent. Users may do that deliberately, but versions up to 0.2.0 did not
     /// warn them.
-    fn reached_agent(&self, renderer: &Renderer) -> Option<Problem> {
+    fn check_agent_exposure(&self, renderer: &Renderer) -> Option<Problem> {
         let spec = renderer.fleet.specs.newest()?;
         let warnings = renderer.resolver.known().agents.warnings(&spec.spec);
         let texts = [
@@ -184,11 +184,11 @@ impl Guarded {
     }
 
     /// Detects a binary that root runs and that other users can replace.
-    fn open_program(&self, binaries: [Option<&Path>; 2]) -> Option<Problem> {
+    fn check_binary_permissions(&self, binaries: [Option<&Path>; 2]) -> Option<Problem> {
         let mut binaries = binaries.into_iter().flatten();
         let (binary, writable) = binaries.find_map(|binary| {
             let binary = binary.canonicalize().ok()?;
-            let writable = file::open_to_others(&binary)?.to_owned();
+            let writable = file::find_writable_by_non_root(&binary)?.to_owned();
             Some((binary, writable))
         })?;
         let texts = [
@@ -200,8 +200,8 @@ impl Guarded {
         Some(self.problem("program-open", Level::Warning, texts))
     }
 
-    fn root(&self, inspector: &Inspector) -> Option<Problem> {
-        let reason = inspector.process_user()?.root_because?;
+    fn check_haproxy_user(&self, inspector: &Inspector) -> Option<Problem> {
+        let reason = inspector.process_user()?.root_reason?;
         let texts = [
             "HAProxy serves traffic as root".to_owned(),
             reason,
@@ -210,7 +210,7 @@ impl Guarded {
         Some(self.problem("haproxy-as-root", Level::Warning, texts))
     }
 
-    fn unbounded_checks(&self, inspector: &Inspector) -> Option<Problem> {
+    fn check_sandbox(&self, inspector: &Inspector) -> Option<Problem> {
         let (id, level, texts) = match inspector.sandbox().layers() {
             Ok(layers) if !layers.calls => (
                 "specs-unfiltered",
@@ -246,10 +246,10 @@ impl Guarded {
         Some(self.problem(id, level, texts))
     }
 
-    fn missing_revocations(&self, view: &View, revoked: &Revocations) -> Option<Problem> {
+    fn check_revocations(&self, view: &View, revoked: &Revocations) -> Option<Problem> {
         let numbers = revoked.numbers();
         let local_number = |authority| numbers.get(authority).copied().unwrap_or_default();
-        let sources = revocations::leads(view, revoked, &BTreeSet::new());
+        let sources = revocations::crl_sources(view, revoked, &BTreeSet::new());
         let source = sources
             .iter()
             .find(|source| source.number > local_number(&source.authority))?;
@@ -267,8 +267,8 @@ impl Guarded {
     }
 
     /// Detects a fleet without an identity. A fleet cannot have an identity until it has a spec.
-    fn nameless_fleet(&self, view: &View) -> Option<Problem> {
-        let own = &view.own()?.report;
+    fn check_fleet_identity(&self, view: &View) -> Option<Problem> {
+        let own = &view.local_member()?.report;
         if own.origin.is_some() || !own.held.contains_key(&DocumentKind::Spec) {
             return None;
         }
@@ -280,9 +280,9 @@ impl Guarded {
         Some(self.problem("fleet-nameless", Level::Warning, texts))
     }
 
-    fn clock(&self, view: &View) -> Option<Problem> {
-        let skew_s = *clocks::apart(view).get(&self.node)?;
-        let level = match skew_s.unsigned_abs() >= REFUSED_CLOCK_S {
+    fn check_clock_skew(&self, view: &View) -> Option<Problem> {
+        let skew_s = *clocks::skews(view).get(&self.node)?;
+        let level = match skew_s.unsigned_abs() >= CRITICAL_CLOCK_SKEW_S {
             true => Level::Critical,
             false => Level::Warning,
         };
@@ -295,7 +295,7 @@ impl Guarded {
         Some(self.problem("clock-apart", level, texts))
     }
 
-    fn open_secrets(&self, cluster: &Cluster) -> Option<Problem> {
+    fn check_secrets_encrypted(&self, cluster: &Cluster) -> Option<Problem> {
         let secrets = cluster.document(DocumentKind::Secrets).borrow().clone()?;
         (!SealedText::is_sealed(secrets.body())).then(|| {
             let texts = [
@@ -308,7 +308,7 @@ impl Guarded {
     }
 
     /// Detects secrets that a revoked node can decrypt. Leaders up to 0.2.0 also encrypt new keys for revoked nodes.
-    fn secrets_of_revoked(
+    fn check_secrets_recipients(
         &self,
         cluster: &Cluster,
         view: &View,
@@ -341,7 +341,7 @@ impl Guarded {
 }
 
 /// Searches `directory` recursively for a file that every local user can read.
-fn open_file(directory: &Path) -> Option<PathBuf> {
+fn find_world_readable_file(directory: &Path) -> Option<PathBuf> {
     let mode = |path: &Path| {
         let metadata = path.metadata();
         metadata.map_or(0, |metadata| metadata.permissions().mode())
@@ -353,7 +353,7 @@ fn open_file(directory: &Path) -> Option<PathBuf> {
     entries.find_map(|entry| {
         let (file_type, path) = (entry.file_type().ok()?, entry.path());
         match file_type.is_dir() {
-            true => open_file(&path),
+            true => find_world_readable_file(&path),
             false => (file_type.is_file() && mode(&path) & 0o004 != 0).then_some(path),
         }
     })

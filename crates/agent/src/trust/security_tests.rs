@@ -3,7 +3,7 @@ use std::fs::{self, Permissions};
 
 use super::*;
 
-fn guarded(lb_agent: &str) -> (tempfile::TempDir, Guarded) {
+fn checker_with(lb_agent: &str) -> (tempfile::TempDir, SecurityChecker) {
     let dir = tempfile::tempdir().unwrap();
     let text = format!(
         "node_id = \"lb1\"\nfleet = \"shop\"\naddress = \"192.0.2.1\"\ntls = {{ ca = \"{0}/ca.pem\", certificate = \"{0}/cert.pem\", key = \"{0}/key.pem\" }}\n{lb_agent}",
@@ -12,11 +12,11 @@ fn guarded(lb_agent: &str) -> (tempfile::TempDir, Guarded) {
     let path = dir.path().join("agent.toml");
     fs::write(&path, text).unwrap();
     let config = Config::load(&path).unwrap();
-    (dir, Guarded::new(&config))
+    (dir, SecurityChecker::new(&config))
 }
 
 /// Returns the problem's ID, and asserts that the manual documents it.
-fn ids(problem: Option<Problem>) -> Option<String> {
+fn documented_id(problem: Option<Problem>) -> Option<String> {
     let id = problem?.id;
     let manual = include_str!("../../../../docs/src/security.md");
     assert!(manual.contains(&format!("\n| `{id}` |")), "{id}");
@@ -25,24 +25,24 @@ fn ids(problem: Option<Problem>) -> Option<String> {
 
 #[test]
 fn world_readable_key_is_reported() {
-    let (dir, checker) = guarded("");
+    let (dir, checker) = checker_with("");
     let key = dir.path().join("key.pem");
     fs::write(&key, "made for this test").unwrap();
     for (mode, is_reported) in [(0o600, false), (0o640, false), (0o644, true)] {
         fs::set_permissions(&key, Permissions::from_mode(mode)).unwrap();
-        assert_eq!(checker.readable_key().is_some(), is_reported, "{mode:o}");
+        assert_eq!(checker.check_key_permissions().is_some(), is_reported, "{mode:o}");
     }
 }
 
 #[test]
 fn root_ca_key_on_a_node_is_reported() {
-    let (dir, mut checker) = guarded("");
-    checker.authority_keys[1] = dir.path().join("made-by-init");
-    assert_eq!(ids(checker.authority_key()), None);
+    let (dir, mut checker) = checker_with("");
+    checker.root_ca_key_paths[1] = dir.path().join("made-by-init");
+    assert_eq!(documented_id(checker.check_root_ca_key()), None);
     for file in ["made-by-init", "ca-key.pem"] {
         let path = dir.path().join(file);
         fs::write(&path, "made for this test").unwrap();
-        let problem = checker.authority_key().unwrap();
+        let problem = checker.check_root_ca_key().unwrap();
         assert_eq!(problem.id, "authority-key-here");
         assert!(problem.cause.contains(file), "{problem:?}");
         fs::remove_file(path).unwrap();
@@ -52,19 +52,19 @@ fn root_ca_key_on_a_node_is_reported() {
 #[test]
 fn root_equivalent_users_are_reported() {
     let section = "[lb_agent]\nscope = \"node\"\ndefault_backend = \"app\"\n";
-    let (_dir, with_users) = guarded(&format!("{section}users = [\"1001\"]\n"));
-    let problem = with_users.local_users().unwrap();
+    let (_dir, with_users) = checker_with(&format!("{section}users = [\"1001\"]\n"));
+    let problem = with_users.check_local_users().unwrap();
     assert_eq!(problem.id, "lb-agent-open");
     assert!(problem.sentence.contains("uid 1001"), "{problem:?}");
     for config in ["", section] {
-        let (_dir, root_only) = guarded(config);
-        assert_eq!(ids(root_only.local_users()), None, "root itself is not reported");
+        let (_dir, root_only) = checker_with(config);
+        assert_eq!(documented_id(root_only.check_local_users()), None, "root itself is not reported");
     }
 }
 
 #[test]
 fn world_readable_access_logs_are_reported() {
-    let (dir, mut checker) = guarded("");
+    let (dir, mut checker) = checker_with("");
     let (logs, bucket) = (dir.path().join("logs"), dir.path().join("logs/bucket"));
     fs::create_dir_all(&bucket).unwrap();
     checker.access_logs = Some(logs.clone());
@@ -80,7 +80,7 @@ fn world_readable_access_logs_are_reported() {
         set_mode(&logs, logs_mode);
         set_mode(&bucket, bucket_mode);
         set_mode(&file, file_mode);
-        let id = ids(checker.access_logs());
+        let id = documented_id(checker.check_access_logs());
         assert_eq!(
             id.is_some(),
             is_reported,
@@ -91,12 +91,12 @@ fn world_readable_access_logs_are_reported() {
 
 #[test]
 fn binary_writable_by_others_is_reported() {
-    let (dir, checker) = guarded("");
+    let (dir, checker) = checker_with("");
     let system = Path::new("/bin/sh");
-    assert_eq!(ids(checker.open_program([Some(system), None])), None);
+    assert_eq!(documented_id(checker.check_binary_permissions([Some(system), None])), None);
     let writable = dir.path().join("haproxy");
     fs::copy(system, &writable).unwrap();
     fs::set_permissions(&writable, Permissions::from_mode(0o777)).unwrap();
-    let id = ids(checker.open_program([Some(system), Some(&writable)]));
+    let id = documented_id(checker.check_binary_permissions([Some(system), Some(&writable)]));
     assert_eq!(id.as_deref(), Some("program-open"));
 }

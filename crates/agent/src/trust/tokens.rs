@@ -7,7 +7,7 @@ use std::net::IpAddr;
 use std::path::PathBuf;
 use std::time::Duration;
 
-use hafleet_identity::certificate::{Revocable, Serial};
+use hafleet_identity::certificate::{RevocationKey, Serial};
 use hafleet_identity::{Holder, Revocations};
 use hafleet_kit::file;
 use hafleet_model::{Digest, NodeId};
@@ -16,13 +16,13 @@ use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 
 /// The time for which a token is kept after its expiry, so that a rejection can state the reason.
-const REMEMBERED: Duration = Duration::from_secs(24 * 3600);
+const RETENTION: Duration = Duration::from_secs(24 * 3600);
 /// The maximum number of tokens that are valid at the same time.
-const MAX_GOOD: usize = 1_000;
+const MAX_VALID_TOKENS: usize = 1_000;
 
 /// A join token as stored on disk.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) struct KeptToken {
+pub(crate) struct StoredToken {
     pub(crate) id: String,
     /// The digest of the secret.
     pub(crate) secret: Digest,
@@ -38,21 +38,21 @@ pub(crate) struct KeptToken {
     /// The serial number of the author's certificate. Empty in tokens that were created before 0.4.0.
     #[serde(default)]
     pub(crate) author_serial: String,
-    /// [`Revocable::held_since`] of the author's certificate.
+    /// [`RevocationKey::held_since`] of the author's certificate.
     #[serde(default)]
     pub(crate) author_held_since_ms: i64,
 }
 
-impl KeptToken {
+impl StoredToken {
     /// Returns the user who created the token. `author` has the form `ada (admin)`.
     pub(crate) fn creator(&self) -> Option<Holder> {
         let (name, _) = self.author.split_once(" (")?;
-        name.parse().ok().map(Holder::Person)
+        name.parse().ok().map(Holder::User)
     }
 
     /// Returns whether the certificate with which the token was created has been revoked.
     pub(crate) fn is_cancelled(&self, revocations: &Revocations) -> bool {
-        revocations.is_revoked(&Revocable {
+        revocations.is_revoked(&RevocationKey {
             serial: self.author_serial.parse().unwrap_or(Serial::new(&[])),
             holder: self.creator(),
             held_since: Timestamp::from_millisecond(self.author_held_since_ms).unwrap_or_default(),
@@ -62,7 +62,7 @@ impl KeptToken {
 
 /// The reason why a token is rejected.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-pub(crate) enum TokenRefusal {
+pub(crate) enum JoinTokenError {
     /// The token was not created here or is no longer stored, or the secret is wrong.
     #[error(
         "unknown token: it was created on another node, was removed, or expired long ago; create a \
@@ -77,7 +77,7 @@ pub(crate) enum TokenRefusal {
     #[error("the token expired at {0}; create a new one with `hafleet pki token create`")]
     Expired(Timestamp),
     #[error("the token is for node {0}")]
-    OtherNode(NodeId),
+    WrongNode(NodeId),
     #[error(
         "all certificates of node {0} were revoked after the token was created, which invalidates \
          the token; create a new one with `hafleet pki token create`"
@@ -90,12 +90,12 @@ pub(crate) enum TokenRefusal {
 }
 
 /// This node's join tokens, backed by a JSON file.
-pub(crate) struct Tokens {
+pub(crate) struct TokenStore {
     path: PathBuf,
-    kept: Mutex<Vec<KeptToken>>,
+    tokens: Mutex<Vec<StoredToken>>,
 }
 
-impl Tokens {
+impl TokenStore {
     /// Loads the tokens from `path`. A missing file yields an empty store.
     ///
     /// # Errors
@@ -108,7 +108,7 @@ impl Tokens {
         };
         Ok(Self {
             path,
-            kept: Mutex::new(tokens),
+            tokens: Mutex::new(tokens),
         })
     }
 
@@ -116,17 +116,17 @@ impl Tokens {
     ///
     /// # Errors
     /// Fails if [`MAX_VALID_TOKENS`] tokens are already valid, or if the file cannot be written.
-    pub(crate) fn add(&self, token: KeptToken, now: Timestamp) -> std::io::Result<()> {
-        let mut tokens = self.kept.lock();
-        let mut updated = remembered(&tokens, now);
-        let valid_count = updated.iter().filter(|token| is_good(token, now)).count();
-        if valid_count >= MAX_GOOD {
+    pub(crate) fn add(&self, token: StoredToken, now: Timestamp) -> std::io::Result<()> {
+        let mut tokens = self.tokens.lock();
+        let mut updated = retained(&tokens, now);
+        let valid_count = updated.iter().filter(|token| is_valid(token, now)).count();
+        if valid_count >= MAX_VALID_TOKENS {
             return Err(std::io::Error::other(format!(
-                "the limit of {MAX_GOOD} valid tokens is reached; remove some with `hafleet pki token remove`"
+                "the limit of {MAX_VALID_TOKENS} valid tokens is reached; remove some with `hafleet pki token remove`"
             )));
         }
         updated.push(token);
-        self.write(&mut tokens, updated)
+        self.persist(&mut tokens, updated)
     }
 
     /// Returns the token `id` without redeeming it.
@@ -139,8 +139,8 @@ impl Tokens {
         secret: &str,
         node: Option<&NodeId>,
         now: Timestamp,
-    ) -> Result<KeptToken, TokenRefusal> {
-        find(&self.kept.lock(), id, secret, node, now).cloned()
+    ) -> Result<StoredToken, JoinTokenError> {
+        find_valid(&self.tokens.lock(), id, secret, node, now).cloned()
     }
 
     /// Marks the token `id` as used by `node`, and persists that before returning. Only one of several concurrent
@@ -149,22 +149,22 @@ impl Tokens {
     /// # Errors
     /// The inner error says why the token is invalid, and the outer error is a failed write. In both cases the token is
     /// unchanged.
-    pub(crate) fn spend(
+    pub(crate) fn redeem(
         &self,
         id: &str,
         secret: &str,
         node: &NodeId,
         now: Timestamp,
-    ) -> Result<Result<(), TokenRefusal>, std::io::Error> {
-        let mut tokens = self.kept.lock();
-        if let Err(error) = find(&tokens, id, secret, Some(node), now) {
+    ) -> Result<Result<(), JoinTokenError>, std::io::Error> {
+        let mut tokens = self.tokens.lock();
+        if let Err(error) = find_valid(&tokens, id, secret, Some(node), now) {
             return Ok(Err(error));
         }
-        let mut updated = remembered(&tokens, now);
+        let mut updated = retained(&tokens, now);
         for token in updated.iter_mut().filter(|token| token.id == id) {
             token.used_by = Some(node.clone());
         }
-        self.write(&mut tokens, updated).map(Ok)
+        self.persist(&mut tokens, updated).map(Ok)
     }
 
     /// Removes the token `id` if it is still valid. Returns whether it was removed.
@@ -172,36 +172,36 @@ impl Tokens {
     /// # Errors
     /// Fails if the file cannot be written.
     pub(crate) fn remove(&self, id: &str, now: Timestamp) -> std::io::Result<bool> {
-        let mut tokens = self.kept.lock();
+        let mut tokens = self.tokens.lock();
         let exists = tokens
             .iter()
-            .any(|token| token.id == id && is_good(token, now));
+            .any(|token| token.id == id && is_valid(token, now));
         if exists {
-            let mut updated = remembered(&tokens, now);
+            let mut updated = retained(&tokens, now);
             updated.retain(|token| token.id != id);
-            self.write(&mut tokens, updated)?;
+            self.persist(&mut tokens, updated)?;
         }
         Ok(exists)
     }
 
     /// Returns all tokens, used or not, except those that expired more than [`RETENTION`] ago.
-    pub(crate) fn list(&self, now: Timestamp) -> Vec<KeptToken> {
-        remembered(&self.kept.lock(), now)
+    pub(crate) fn list(&self, now: Timestamp) -> Vec<StoredToken> {
+        retained(&self.tokens.lock(), now)
     }
 
-    pub(crate) fn has_good(&self, now: Timestamp) -> bool {
-        self.kept.lock().iter().any(|token| is_good(token, now))
+    pub(crate) fn has_valid(&self, now: Timestamp) -> bool {
+        self.tokens.lock().iter().any(|token| is_valid(token, now))
     }
 
     /// Returns whether a stored token was redeemed by `node`.
-    pub(crate) fn has_named(&self, node: &NodeId) -> bool {
-        self.kept
+    pub(crate) fn was_redeemed_by(&self, node: &NodeId) -> bool {
+        self.tokens
             .lock()
             .iter()
             .any(|token| token.used_by.as_ref() == Some(node))
     }
 
-    fn write(&self, tokens: &mut Vec<KeptToken>, updated: Vec<KeptToken>) -> std::io::Result<()> {
+    fn persist(&self, tokens: &mut Vec<StoredToken>, updated: Vec<StoredToken>) -> std::io::Result<()> {
         let bytes = serde_json::to_vec(&updated).map_err(std::io::Error::other)?;
         file::write(&self.path, &bytes, file::PRIVATE)?;
         *tokens = updated;
@@ -209,37 +209,37 @@ impl Tokens {
     }
 }
 
-fn is_good(token: &KeptToken, now: Timestamp) -> bool {
+fn is_valid(token: &StoredToken, now: Timestamp) -> bool {
     token.used_by.is_none() && now.as_millisecond() < token.expires_at_ms
 }
 
-fn remembered(tokens: &[KeptToken], now: Timestamp) -> Vec<KeptToken> {
-    let cutoff_ms = now.as_millisecond() - i64::try_from(REMEMBERED.as_millis()).unwrap_or(i64::MAX);
+fn retained(tokens: &[StoredToken], now: Timestamp) -> Vec<StoredToken> {
+    let cutoff_ms = now.as_millisecond() - i64::try_from(RETENTION.as_millis()).unwrap_or(i64::MAX);
     let recent = tokens.iter().filter(|token| token.expires_at_ms > cutoff_ms);
     recent.cloned().collect()
 }
 
-fn find<'a>(
-    stored: &'a [KeptToken],
+fn find_valid<'a>(
+    stored: &'a [StoredToken],
     id: &str,
     secret: &str,
     node: Option<&NodeId>,
     now: Timestamp,
-) -> Result<&'a KeptToken, TokenRefusal> {
+) -> Result<&'a StoredToken, JoinTokenError> {
     // Compare digests, so that the timing of the comparison reveals nothing about the secret.
     let secret = Digest::of(secret.as_bytes());
     let mut tokens = stored.iter();
     let token = tokens.find(|token| token.id == id && token.secret == secret);
-    let token = token.ok_or(TokenRefusal::Unknown)?;
+    let token = token.ok_or(JoinTokenError::Unknown)?;
     if let Some(used_by) = &token.used_by {
-        return Err(TokenRefusal::Used(used_by.clone()));
+        return Err(JoinTokenError::Used(used_by.clone()));
     }
     if now.as_millisecond() >= token.expires_at_ms {
         let expires_at = Timestamp::from_millisecond(token.expires_at_ms).unwrap_or_default();
-        return Err(TokenRefusal::Expired(expires_at));
+        return Err(JoinTokenError::Expired(expires_at));
     }
     match (&token.node, node) {
-        (Some(token_node), Some(node)) if token_node != node => Err(TokenRefusal::OtherNode(token_node.clone())),
+        (Some(token_node), Some(node)) if token_node != node => Err(JoinTokenError::WrongNode(token_node.clone())),
         _ => Ok(token),
     }
 }

@@ -12,8 +12,8 @@ fn at(ms: i64) -> Timestamp {
     Timestamp::from_millisecond(1_800_000_000_000 + ms).unwrap()
 }
 
-fn token(id: &str, node: Option<&str>) -> KeptToken {
-    KeptToken {
+fn token(id: &str, node: Option<&str>) -> StoredToken {
+    StoredToken {
         id: id.into(),
         secret: Digest::of(b"secret"),
         node: node.map(self::id),
@@ -27,8 +27,8 @@ fn token(id: &str, node: Option<&str>) -> KeptToken {
     }
 }
 
-fn open(directory: &tempfile::TempDir) -> Tokens {
-    Tokens::open(directory.path().join("tokens.json")).unwrap()
+fn open(directory: &tempfile::TempDir) -> TokenStore {
+    TokenStore::open(directory.path().join("tokens.json")).unwrap()
 }
 
 #[test]
@@ -39,13 +39,13 @@ fn token_is_single_use_across_restarts() {
     let tokens = open(&directory);
     assert!(tokens.check("a", "secret", None, at(1)).is_ok());
     assert_eq!(
-        tokens.spend("a", "secret", &id("lb9"), at(2)).unwrap(),
+        tokens.redeem("a", "secret", &id("lb9"), at(2)).unwrap(),
         Ok(())
     );
     for tokens in [&tokens, &open(&directory)] {
-        let second_use = tokens.spend("a", "secret", &id("lb9"), at(3)).unwrap();
-        assert_eq!(second_use, Err(TokenRefusal::Used(id("lb9"))));
-        assert!(tokens.has_named(&id("lb9")));
+        let second_use = tokens.redeem("a", "secret", &id("lb9"), at(3)).unwrap();
+        assert_eq!(second_use, Err(JoinTokenError::Used(id("lb9"))));
+        assert!(tokens.was_redeemed_by(&id("lb9")));
     }
 }
 
@@ -58,7 +58,7 @@ fn only_one_concurrent_redemption_succeeds() {
         let tokens = Arc::clone(&tokens);
         std::thread::spawn(move || {
             let node = id(&format!("lb{number}"));
-            tokens.spend("a", "secret", &node, at(1)).unwrap().is_ok()
+            tokens.redeem("a", "secret", &node, at(1)).unwrap().is_ok()
         })
     };
     let threads: Vec<_> = (0..16).map(redeem).collect();
@@ -74,22 +74,22 @@ fn rejection_states_the_reason() {
     let check = |id, secret, node, now| tokens.check(id, secret, node, now).map(|_| ());
     assert_eq!(
         check("b", "secret", None, at(1)),
-        Err(TokenRefusal::Unknown)
+        Err(JoinTokenError::Unknown)
     );
-    assert_eq!(check("a", "secre", None, at(1)), Err(TokenRefusal::Unknown));
-    assert_eq!(check("a", "", None, at(1)), Err(TokenRefusal::Unknown));
+    assert_eq!(check("a", "secre", None, at(1)), Err(JoinTokenError::Unknown));
+    assert_eq!(check("a", "", None, at(1)), Err(JoinTokenError::Unknown));
     let other = id("lb8");
     assert_eq!(
         check("a", "secret", Some(&other), at(1)),
-        Err(TokenRefusal::OtherNode(id("lb9")))
+        Err(JoinTokenError::WrongNode(id("lb9")))
     );
     let expired = check("a", "secret", None, at(60_000));
-    assert_eq!(expired, Err(TokenRefusal::Expired(at(60_000))));
+    assert_eq!(expired, Err(JoinTokenError::Expired(at(60_000))));
     assert!(tokens.remove("a", at(1)).unwrap());
     assert!(!tokens.remove("a", at(1)).unwrap());
     assert_eq!(
         check("a", "secret", None, at(1)),
-        Err(TokenRefusal::Unknown)
+        Err(JoinTokenError::Unknown)
     );
 }
 
@@ -97,17 +97,17 @@ fn rejection_states_the_reason() {
 fn valid_tokens_are_limited_and_expired_tokens_are_pruned() {
     let directory = tempfile::tempdir().unwrap();
     let tokens = open(&directory);
-    for number in 0..MAX_GOOD {
+    for number in 0..MAX_VALID_TOKENS {
         let token = token(&number.to_string(), None);
         // Bypass `add`, which would rewrite the file for every token.
-        tokens.kept.lock().push(token);
+        tokens.tokens.lock().push(token);
     }
     assert!(tokens.add(token("more", None), at(0)).is_err());
-    assert_eq!(tokens.list(at(61_000)).len(), MAX_GOOD);
+    assert_eq!(tokens.list(at(61_000)).len(), MAX_VALID_TOKENS);
     let next_day = at(86_400_000 + 60_000);
     tokens
         .add(
-            KeptToken {
+            StoredToken {
                 expires_at_ms: i64::MAX,
                 ..token("more", None)
             },
@@ -123,10 +123,10 @@ fn failed_write_does_not_redeem_the_token() {
     let tokens = open(&directory);
     tokens.add(token("a", None), at(0)).unwrap();
     let missing_directory = directory.path().join("gone");
-    let tokens = Tokens {
+    let tokens = TokenStore {
         path: missing_directory.join("tokens.json"),
         ..tokens
     };
-    assert!(tokens.spend("a", "secret", &id("lb9"), at(1)).is_err());
+    assert!(tokens.redeem("a", "secret", &id("lb9"), at(1)).is_err());
     assert!(tokens.check("a", "secret", None, at(1)).is_ok());
 }

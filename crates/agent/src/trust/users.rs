@@ -3,27 +3,27 @@
 use std::time::{Duration, SystemTime};
 
 use futures_util::future::join_all;
-use hafleet_api::call::{Answer, caller, note, required};
+use hafleet_api::call::{RpcResult, caller, audit_context, required};
 use hafleet_api::{Failure, v1};
-use hafleet_identity::authority::CERTIFICATE_VALIDITY;
-use hafleet_identity::{Holder, IssueRequest, Issuer, PersonName, Principal, RevokeRequest, Role};
+use hafleet_identity::root_ca::CERTIFICATE_VALIDITY;
+use hafleet_identity::{Holder, IssueRequest, IntermediateCa, UserName, Principal, RevokeRequest, Role};
 use hafleet_model::with_causes;
 use jiff::Timestamp;
 use tonic::{Request, Response};
 
-use super::rpc::{TrustApi, taken};
+use super::rpc::{TrustApi, publish_crl};
 
 /// Issues a user certificate for the key in the request.
 pub(crate) async fn certify(
     trust: &TrustApi,
     request: Request<v1::CertifyPersonRequest>,
-) -> Answer<v1::CertifyPersonResponse> {
-    let (audit_note, caller) = (note(&request), caller(&request)?.clone());
+) -> RpcResult<v1::CertifyPersonResponse> {
+    let (audit_note, caller) = (audit_context(&request), caller(&request)?.clone());
     let request = request.into_inner();
-    let name: PersonName = required("name", &request.name)?;
+    let name: UserName = required("name", &request.name)?;
     let role: Role = required("role", &request.role)?;
-    let principal = Principal::Person { name, role };
-    audit_note.about(principal.to_string());
+    let principal = Principal::User { name, role };
+    audit_note.set_subject(principal.to_string());
     // Other nodes are denied. This node is allowed, because a caller with its key is already root on this machine.
     if caller
         .identity
@@ -56,16 +56,16 @@ pub(crate) async fn certify(
         revoked_before: revocations.revoked_before(&Holder::from(&principal)),
         ..IssueRequest::new(principal)
     };
-    let ca = trust.fleets_issuer().await?;
-    let result = ca.certify(&request.request, &issue_request, SystemTime::now());
+    let ca = trust.require_intermediate_ca().await?;
+    let result = ca.sign_csr(&request.request, &issue_request, SystemTime::now());
     let certificate_pem =
         result.map_err(|error| Failure::invalid("request", with_causes(&error)))?;
     let admitted_by = Holder::from(&caller.identity.principal);
-    let recorded = trust.issuing.record(&certificate_pem, &admitted_by);
+    let recorded = trust.enrollment.record(&certificate_pem, &admitted_by);
     recorded.map_err(Failure::Internal)?;
     Ok(Response::new(v1::CertifyPersonResponse {
         certificate_pem,
-        authorities_pem: credentials.authorities_pem(),
+        authorities_pem: credentials.root_cas_pem(),
         revocations_pem: revocations.to_pem(),
     }))
 }
@@ -74,33 +74,33 @@ pub(crate) async fn certify(
 pub(crate) async fn revoke(
     trust: &TrustApi,
     request: Request<v1::RevokePersonRequest>,
-) -> Answer<v1::PublishRevocationsResponse> {
-    let note = note(&request);
-    let name: PersonName = required("name", &request.get_ref().name)?;
-    note.about(name.to_string());
+) -> RpcResult<v1::PublishRevocationsResponse> {
+    let note = audit_context(&request);
+    let name: UserName = required("name", &request.get_ref().name)?;
+    note.set_subject(name.to_string());
     trust.confirm_caller(caller(&request)?).await?;
-    let ca = trust.fleets_issuer().await?;
+    let ca = trust.require_intermediate_ca().await?;
     let credentials = trust.revocations.credentials();
-    let previous_crls = credentials.lists_by_issuers();
+    let previous_crls = credentials.intermediate_ca_crls();
     let revoke_request = RevokeRequest {
         serials: Vec::new(),
-        holders: vec![Holder::Person(name)],
+        holders: vec![Holder::User(name)],
     };
     let previous_crls = previous_crls.iter().map(AsRef::as_ref);
     let list = ca.revoke(previous_crls, &revoke_request, SystemTime::now());
     let list = list.map_err(|error| Failure::Internal(with_causes(&error)))?;
     // The renewal loop may not have registered this CA yet.
-    credentials.know_issuer(ca);
-    Ok(Response::new(taken(trust, list.as_bytes()).await?))
+    credentials.set_intermediate_ca(ca);
+    Ok(Response::new(publish_crl(trust, list.as_bytes()).await?))
 }
 
 /// Lists the admissions known to all reachable nodes, and names the nodes that could not be queried.
 pub(crate) async fn list_admissions(
     trust: &TrustApi,
     _: Request<v1::ListAdmissionsRequest>,
-) -> Answer<v1::ListAdmissionsResponse> {
-    let record = &trust.issuing.admissions;
-    let live = trust.fleet.others();
+) -> RpcResult<v1::ListAdmissionsResponse> {
+    let record = &trust.enrollment.admissions;
+    let live = trust.fleet.live_peers();
     let fetches = live
         .iter()
         .map(|node| record.fetch(&trust.fleet.cluster, node));
@@ -129,16 +129,16 @@ pub(crate) async fn list_admissions(
 pub(crate) async fn fetch_admissions(
     trust: &TrustApi,
     _: Request<v1::FetchAdmissionsRequest>,
-) -> Answer<v1::ListAdmissionsResponse> {
+) -> RpcResult<v1::ListAdmissionsResponse> {
     Ok(Response::new(v1::ListAdmissionsResponse {
-        admissions: trust.issuing.admissions.list(),
+        admissions: trust.enrollment.admissions.list(),
         missing: Vec::new(),
     }))
 }
 
 impl TrustApi {
-    async fn fleets_issuer(&self) -> Result<Issuer, Failure> {
-        let ca = self.issuing.issuers.arriving().await;
-        ca.ok_or_else(|| Failure::NoIssuer("the fleet has no intermediate CA".to_owned()))
+    async fn require_intermediate_ca(&self) -> Result<IntermediateCa, Failure> {
+        let ca = self.enrollment.ca_provider.wait_for_current().await;
+        ca.ok_or_else(|| Failure::NoIntermediateCa("the fleet has no intermediate CA".to_owned()))
     }
 }

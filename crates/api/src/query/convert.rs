@@ -3,15 +3,15 @@
 use std::time::Duration;
 
 use hafleet_query::statistics::{Columns, RowKind, Selection};
-use hafleet_query::{Check, Share, Wanted};
+use hafleet_query::{Check, Percentage, PartRequest};
 use jiff::Timestamp;
 
-use super::Terms;
+use super::QueryOptions;
 use crate::v1::least_servers::Least;
 use crate::{Failure, convert, v1};
 
 /// The maximum duration in a query: 100 years.
-const LONGEST: Duration = Duration::from_secs(100 * 365 * 86_400);
+const MAX_DURATION: Duration = Duration::from_secs(100 * 365 * 86_400);
 
 const MAX_SERVERS: usize = 1_000;
 
@@ -19,16 +19,16 @@ const MAX_SERVERS: usize = 1_000;
 ///
 /// # Errors
 /// Fails if a duration is negative or too long.
-pub fn terms(message: Option<v1::QuestionTerms>) -> Result<Terms, Failure> {
-    let defaults = Terms::default();
+pub fn parse_options(message: Option<v1::QuestionTerms>) -> Result<QueryOptions, Failure> {
+    let defaults = QueryOptions::default();
     let Some(message) = message else {
         return Ok(defaults);
     };
     let parse = |field, value: Option<pbjson_types::Duration>, default| match value {
-        Some(value) => duration(field, &value),
+        Some(value) => parse_duration(field, &value),
         None => Ok(default),
     };
-    Ok(Terms {
+    Ok(QueryOptions {
         allow_missing: message.allow_missing,
         node_timeout: parse(
             "terms.node_timeout",
@@ -39,8 +39,8 @@ pub fn terms(message: Option<v1::QuestionTerms>) -> Result<Terms, Failure> {
     })
 }
 
-impl From<Terms> for v1::QuestionTerms {
-    fn from(options: Terms) -> Self {
+impl From<QueryOptions> for v1::QuestionTerms {
+    fn from(options: QueryOptions) -> Self {
         Self {
             allow_missing: options.allow_missing,
             node_timeout: Some(convert::duration(options.node_timeout)),
@@ -49,11 +49,11 @@ impl From<Terms> for v1::QuestionTerms {
     }
 }
 
-fn duration(field: &'static str, value: &pbjson_types::Duration) -> Result<Duration, Failure> {
+fn parse_duration(field: &'static str, value: &pbjson_types::Duration) -> Result<Duration, Failure> {
     let seconds = u64::try_from(value.seconds);
     let nanos = u32::try_from(value.nanos);
     match (seconds, nanos) {
-        (Ok(seconds), Ok(nanos)) if seconds <= LONGEST.as_secs() && nanos < 1_000_000_000 => {
+        (Ok(seconds), Ok(nanos)) if seconds <= MAX_DURATION.as_secs() && nanos < 1_000_000_000 => {
             Ok(Duration::new(seconds, nanos))
         }
         _ => Err(Failure::InvalidArgument {
@@ -74,7 +74,7 @@ fn invalid(field: &'static str, problem: impl Into<String>) -> Failure {
 ///
 /// # Errors
 /// Fails if a field is missing or out of range.
-pub fn check(message: Option<Check>) -> Result<Check, Failure> {
+pub fn validate_check(message: Option<Check>) -> Result<Check, Failure> {
     let check = message.ok_or_else(|| invalid("check", "a value is required"))?;
     let require_name = |field, name: &str| match name {
         "" => Err(invalid(field, "a value is required")),
@@ -87,22 +87,22 @@ pub fn check(message: Option<Check>) -> Result<Check, Failure> {
                 let message = "must be at least 1";
                 return Err(invalid("rolling_restart.at_a_time", message));
             }
-            share("rolling_restart.min_up_millionths", check.min_up_millionths)?;
+            validate_fraction("rolling_restart.min_up_millionths", check.min_up_millionths)?;
         }
         Check::RestartImpact(check) if check.servers.is_empty() => {
             return Err(invalid("restart_impact.servers", "must not be empty"));
         }
-        Check::RestartImpact(check) => few("restart_impact.servers", &check.servers)?,
+        Check::RestartImpact(check) => validate_server_count("restart_impact.servers", &check.servers)?,
         Check::Up(check) => {
             require_name("up.backend", &check.backend)?;
-            least("up.warn_below", check.warn_below)?;
-            least("up.crit_below", check.crit_below)?;
+            validate_threshold("up.warn_below", check.warn_below)?;
+            validate_threshold("up.crit_below", check.crit_below)?;
         }
         Check::Certificates(check) => {
             let (warn, crit) = (&check.warn, &check.crit);
             for (field, limit) in [("certificates.warn", warn), ("certificates.crit", crit)] {
                 if let Some(limit) = limit {
-                    duration(field, limit)?;
+                    parse_duration(field, limit)?;
                 }
             }
         }
@@ -112,7 +112,7 @@ pub fn check(message: Option<Check>) -> Result<Check, Failure> {
 }
 
 /// Limits the number of servers, because each one is searched for in all statistics rows.
-fn few(field: &'static str, servers: &[String]) -> Result<(), Failure> {
+fn validate_server_count(field: &'static str, servers: &[String]) -> Result<(), Failure> {
     match servers.len() {
         0..=MAX_SERVERS => Ok(()),
         count => {
@@ -122,16 +122,16 @@ fn few(field: &'static str, servers: &[String]) -> Result<(), Failure> {
     }
 }
 
-fn least(field: &'static str, value: Option<v1::LeastServers>) -> Result<(), Failure> {
+fn validate_threshold(field: &'static str, value: Option<v1::LeastServers>) -> Result<(), Failure> {
     match value.map(|value| value.least) {
         Some(None) => Err(invalid(field, "a value is required")),
-        Some(Some(Least::Millionths(millionths))) => share(field, millionths),
+        Some(Some(Least::Millionths(millionths))) => validate_fraction(field, millionths),
         Some(Some(Least::Count(_))) | None => Ok(()),
     }
 }
 
-fn share(field: &'static str, millionths: u32) -> Result<(), Failure> {
-    let fraction = Share::from_millionths(millionths);
+fn validate_fraction(field: &'static str, millionths: u32) -> Result<(), Failure> {
+    let fraction = Percentage::from_millionths(millionths);
     let fraction = fraction.map_err(|error| invalid(field, error.to_string()));
     fraction.map(drop)
 }
@@ -140,7 +140,7 @@ fn share(field: &'static str, millionths: u32) -> Result<(), Failure> {
 ///
 /// # Errors
 /// Fails if the timestamp is out of range or there are too many servers.
-pub fn wanted(message: v1::GetPartRequest) -> Result<Wanted, Failure> {
+pub fn parse_part_request(message: v1::GetPartRequest) -> Result<PartRequest, Failure> {
     let until = message.certificates_until.map(|until| {
         let parsed = Timestamp::new(until.seconds, until.nanos);
         parsed.map_err(|error| invalid("certificates_until", error.to_string()))
@@ -159,11 +159,11 @@ pub fn wanted(message: v1::GetPartRequest) -> Result<Wanted, Failure> {
             proxies: (!table.proxies.is_empty()).then(|| table.proxies.into_iter().collect()),
         }
     });
-    few("servers", &message.servers)?;
-    Ok(Wanted {
+    validate_server_count("servers", &message.servers)?;
+    Ok(PartRequest {
         backend: (!message.backend.is_empty()).then_some(message.backend),
         servers: message.servers,
-        figures: message.connections,
+        counters: message.connections,
         certificates_until: until.transpose()?,
         problems: message.problems,
         baseline: message.baseline,
@@ -191,8 +191,8 @@ mod tests {
             let impact = v1::RestartImpactCheck {
                 servers: servers.clone(),
             };
-            let check = check(Some(Check::RestartImpact(impact)));
-            let part_request = wanted(v1::GetPartRequest {
+            let check = validate_check(Some(Check::RestartImpact(impact)));
+            let part_request = parse_part_request(v1::GetPartRequest {
                 servers,
                 ..v1::GetPartRequest::default()
             });
@@ -204,23 +204,23 @@ mod tests {
 
     #[test]
     fn part_request_round_trips() {
-        let request = Wanted {
+        let request = PartRequest {
             backend: Some("app".into()),
-            figures: true,
+            counters: true,
             table: Some(Selection {
                 kinds: [RowKind::Server].into(),
                 columns: Columns::Some(["scur".to_owned()].into()),
                 proxies: Some(["app".to_owned()].into()),
             }),
             info: Columns::All,
-            ..Wanted::default()
+            ..PartRequest::default()
         };
-        assert_eq!(super::wanted(request.clone().into()).unwrap(), request);
+        assert_eq!(super::parse_part_request(request.clone().into()).unwrap(), request);
     }
 
     #[test]
     fn errors_name_the_invalid_field() {
-        let error_for = |message| super::check(message).unwrap_err().to_string();
+        let error_for = |message| super::validate_check(message).unwrap_err().to_string();
         assert_eq!(error_for(None), "check: a value is required");
         let check = v1::RollingRestartCheck {
             backend: "app".into(),
@@ -240,6 +240,6 @@ mod tests {
             }),
             ..v1::QuestionTerms::default()
         };
-        assert!(super::terms(Some(terms)).is_err());
+        assert!(super::parse_options(Some(terms)).is_err());
     }
 }

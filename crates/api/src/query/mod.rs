@@ -9,7 +9,7 @@ use std::time::Duration;
 use async_trait::async_trait;
 use bytes::Bytes;
 use hafleet_identity::{Caller, Identity};
-use hafleet_query::{Answer, Check, Evaluation, Expression, Part, Wanted};
+use hafleet_query::{Answer, Check, Evaluation, Expression, Part, PartRequest};
 use tonic::body::Body;
 use tonic::client::GrpcService;
 use tonic::codegen::StdError;
@@ -17,14 +17,14 @@ use tonic::service::interceptor::InterceptedService;
 use tonic::{Request, Response, Status};
 
 use crate::call::caller;
-use crate::service::{Behind, MAX_MESSAGE_BYTES, OnlyAdmitted, only_admitted};
+use crate::service::{RequiresGate, MAX_MESSAGE_BYTES, GateInterceptor, require_gate};
 use crate::v1::query_client::QueryClient;
 use crate::v1::query_server::{Query, QueryServer};
 use crate::{Failure, v1};
 
 /// The completeness and freshness that a query requires.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Terms {
+pub struct QueryOptions {
     /// The number of nodes that may be missing from the result.
     pub allow_missing: u32,
     /// The time to wait for each node.
@@ -33,7 +33,7 @@ pub struct Terms {
     pub max_age: Duration,
 }
 
-impl Default for Terms {
+impl Default for QueryOptions {
     fn default() -> Self {
         Self {
             allow_missing: 0,
@@ -45,9 +45,9 @@ impl Default for Terms {
 
 /// The query operations that the agent implements.
 #[async_trait]
-pub trait Questions: Send + Sync + 'static {
+pub trait QueryHandler: Send + Sync + 'static {
     /// Runs a check across all known nodes on behalf of `caller`.
-    async fn check(&self, check: Check, options: Terms, caller: &Caller) -> Answer;
+    async fn check(&self, check: Check, options: QueryOptions, caller: &Caller) -> Answer;
 
     /// Evaluates an expression across all known nodes on behalf of `caller`.
     ///
@@ -56,12 +56,12 @@ pub trait Questions: Send + Sync + 'static {
     async fn evaluate(
         &self,
         expression: Expression,
-        options: Terms,
+        options: QueryOptions,
         caller: &Identity,
     ) -> Result<Evaluation, Failure>;
 
     /// Collects this node's contribution to a query.
-    async fn part(&self, part_request: Wanted) -> Result<Part, Failure>;
+    async fn part(&self, part_request: PartRequest) -> Result<Part, Failure>;
 }
 
 /// Creates a `Query` client with the same message size limits as the server.
@@ -78,16 +78,16 @@ where
 
 /// The gRPC adapter for a [`QueryHandler`].
 pub struct QueryService {
-    questions: Arc<dyn Questions>,
+    handler: Arc<dyn QueryHandler>,
 }
 
 impl QueryService {
     /// Creates the server. It rejects requests that have not passed a [`crate::Gate`].
-    pub fn server(handler: Arc<dyn Questions>) -> Behind<QueryServer<Self>> {
-        let server = QueryServer::new(Self { questions: handler })
+    pub fn server(handler: Arc<dyn QueryHandler>) -> RequiresGate<QueryServer<Self>> {
+        let server = QueryServer::new(Self { handler })
             .max_decoding_message_size(MAX_MESSAGE_BYTES)
             .max_encoding_message_size(MAX_MESSAGE_BYTES);
-        InterceptedService::new(server, only_admitted as OnlyAdmitted)
+        InterceptedService::new(server, require_gate as GateInterceptor)
     }
 }
 
@@ -96,7 +96,7 @@ impl QueryService {
     clippy::disallowed_methods,
     reason = "the sizes of the expression and of the result are bounded"
 )]
-async fn aside<T: Send + 'static>(work: impl FnOnce() -> T + Send + 'static) -> Result<T, Failure> {
+async fn run_blocking<T: Send + 'static>(work: impl FnOnce() -> T + Send + 'static) -> Result<T, Failure> {
     let result = tokio::task::spawn_blocking(work).await;
     result.map_err(|error| Failure::Internal(error.to_string()))
 }
@@ -109,9 +109,9 @@ impl Query for QueryService {
     ) -> Result<Response<v1::CheckAnswer>, Status> {
         let caller = caller(&request)?.clone();
         let request = request.into_inner();
-        let options = convert::terms(request.terms)?;
-        let check = convert::check(request.check)?;
-        let result = self.questions.check(check, options, &caller).await;
+        let options = convert::parse_options(request.terms)?;
+        let check = convert::validate_check(request.check)?;
+        let result = self.handler.check(check, options, &caller).await;
         Ok(Response::new(result))
     }
 
@@ -121,22 +121,22 @@ impl Query for QueryService {
     ) -> Result<Response<v1::EvaluateAnswer>, Status> {
         let caller = caller(&request)?.identity.clone();
         let request = request.into_inner();
-        let options = convert::terms(request.terms)?;
-        let expression = aside(move || Expression::compile(&request.expression)).await?;
+        let options = convert::parse_options(request.terms)?;
+        let expression = run_blocking(move || Expression::compile(&request.expression)).await?;
         let expression = expression.map_err(|error| Failure::InvalidArgument {
             field: "expression",
             problem: error.to_string(),
         })?;
-        let evaluation = self.questions.evaluate(expression, options, &caller).await?;
-        Ok(Response::new(aside(move || evaluation.into()).await?))
+        let evaluation = self.handler.evaluate(expression, options, &caller).await?;
+        Ok(Response::new(run_blocking(move || evaluation.into()).await?))
     }
 
     async fn get_part(
         &self,
         request: Request<v1::GetPartRequest>,
     ) -> Result<Response<v1::NodePart>, Status> {
-        let part_request = convert::wanted(request.into_inner())?;
-        let part = self.questions.part(part_request).await?;
+        let part_request = convert::parse_part_request(request.into_inner())?;
+        let part = self.handler.part(part_request).await?;
         Ok(Response::new(part.into()))
     }
 }

@@ -3,26 +3,26 @@
 use std::collections::HashMap;
 use std::sync::Arc;
 
-use hafleet_api::call::Intent;
+use hafleet_api::call::WriteIntent;
 use hafleet_api::{Failure, v1};
 use hafleet_dataplane::SpecOrigin;
-use hafleet_kit::{Stopwatch, occupy};
-use hafleet_model::rollout::{Change, Rollout};
-use hafleet_model::spec::Finding;
-use hafleet_model::{Document, Overrides, Texts, with_causes};
+use hafleet_kit::{Stopwatch, block_in_place};
+use hafleet_model::rollout::{SpecPatch, Rollout};
+use hafleet_model::spec::Diagnostic;
+use hafleet_model::{Document, Overrides, Attachments, with_causes};
 use hafleet_state::now_ms;
 
 use super::SpecWriter;
 use crate::edit::describe_edits;
 use crate::files::ResolvedSpec;
-use crate::rollout_store::ended;
+use crate::rollout_store::canary_ended_message;
 
 /// The effect of spec edits on a running canary.
 pub(crate) enum CandidateEffect {
     /// No canary is affected.
     None,
     /// The canary continues with the edited candidate.
-    GoesOn,
+    Continues,
     /// The canary ends once the edits are committed, because they cannot be applied to its candidate.
     Ends(CanaryEnding),
 }
@@ -43,7 +43,7 @@ impl SpecWriter {
         current: &Document,
         next: &str,
         edits: &Arc<[v1::SpecEdit]>,
-        intent: &Intent,
+        intent: &WriteIntent,
     ) -> Result<CandidateEffect, Failure> {
         let rollout = self.fleet.rollout();
         // A forced write rolls back any canary.
@@ -57,36 +57,36 @@ impl SpecWriter {
             Err(reason) => return Ok(CandidateEffect::Ends(CanaryEnding { rollout, reason })),
         };
         if edited == text && next == current.body() {
-            return Ok(CandidateEffect::GoesOn);
+            return Ok(CandidateEffect::Continues);
         }
-        let edited = occupy(|| rollout.edited((current.body(), next), &edited));
+        let edited = block_in_place(|| rollout.with_edit((current.body(), next), &edited));
         let rewrite = |overrides: &mut Overrides| {
             if let Some(stored_rollout) = &mut overrides.rollout {
                 Arc::make_mut(stored_rollout).changes.clone_from(&edited.changes);
             }
         };
         let comment = format!("{} in the canary's spec", intent.comment);
-        let is_expected = |stored: &Rollout| stored.is_of(&rollout);
+        let is_expected = |stored: &Rollout| stored.has_same_candidate(&rollout);
         self.store
-            .change_overrides(is_expected, &intent.author, &comment, &files, rewrite)
+            .update_overrides(is_expected, &intent.author, &comment, &files, rewrite)
             .await?;
-        Ok(CandidateEffect::GoesOn)
+        Ok(CandidateEffect::Continues)
     }
 
     /// Rolls back a canary whose candidate could not be edited. Returns a warning for the caller.
-    pub(crate) async fn end_canary(&self, ending: CanaryEnding, author: &str) -> Finding {
+    pub(crate) async fn end_canary(&self, ending: CanaryEnding, author: &str) -> Diagnostic {
         let CanaryEnding { rollout, reason } = ending;
-        let roll_back = |overrides: &mut Overrides| overrides.take_back(reason.clone(), now_ms());
-        let files = Texts::default();
-        let is_expected = |stored: &Rollout| stored.is_of(&rollout);
+        let roll_back = |overrides: &mut Overrides| overrides.roll_back(reason.clone(), now_ms());
+        let files = Attachments::default();
+        let is_expected = |stored: &Rollout| stored.has_same_candidate(&rollout);
         let rolled_back = self
             .store
-            .change_overrides(is_expected, author, &reason, &files, roll_back);
+            .update_overrides(is_expected, author, &reason, &files, roll_back);
         if let Err(failure) = rolled_back.await {
             // The canary does not apply to the new spec, so the stale record is harmless.
             tracing::warn!(%failure, "failed to remove an ended canary from the overrides; it will expire");
         }
-        Finding::new("", format!("{}: {reason}", ended(&rollout)))
+        Diagnostic::new("", format!("{}: {reason}", canary_ended_message(&rollout)))
     }
 
     /// Validates the result of applying `edits` to the candidate `text`, against the spec `next`. Returns the edited
@@ -100,7 +100,7 @@ impl SpecWriter {
         edited: Result<ResolvedSpec, Failure>,
         next: &str,
         edits: &[v1::SpecEdit],
-    ) -> Result<(String, Texts), String> {
+    ) -> Result<(String, Attachments), String> {
         let rejection = |failure: Failure| {
             let description = describe_edits(edits);
             format!("cannot {description} in the canary's spec: {}", with_causes(&failure))
@@ -109,8 +109,8 @@ impl SpecWriter {
         if edited.text == next {
             return Err("the fleet's spec is now identical to the canary's".to_owned());
         }
-        let change = occupy(|| Change::between(next, &edited.text));
-        if change.size() > Change::MAX_BYTES {
+        let change = block_in_place(|| SpecPatch::between(next, &edited.text));
+        if change.size() > SpecPatch::MAX_BYTES {
             return Err("the canary's spec would differ too much from the fleet's spec".to_owned());
         }
         let validated =

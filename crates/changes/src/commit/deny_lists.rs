@@ -7,8 +7,8 @@ use std::sync::Arc;
 
 use hafleet_api::v1::spec_edit::Action;
 use hafleet_api::{Failure, v1};
-use hafleet_kit::occupy;
-use hafleet_model::spec::{Finding, NetworkList, SpecFile};
+use hafleet_kit::block_in_place;
+use hafleet_model::spec::{Diagnostic, NetworkList, SpecFile};
 
 use super::SpecWriter;
 
@@ -17,7 +17,7 @@ impl SpecWriter {
     ///
     /// # Errors
     /// Rejects a list that has lost most of its networks, unless the edit allows that.
-    pub(crate) fn read_lists(&self, edits: &mut [v1::SpecEdit]) -> Result<Vec<Finding>, Failure> {
+    pub(crate) fn convert_deny_lists(&self, edits: &mut [v1::SpecEdit]) -> Result<Vec<Diagnostic>, Failure> {
         let Some(newest) = self.fleet.specs.newest() else {
             return Ok(Vec::new());
         };
@@ -30,11 +30,11 @@ impl SpecWriter {
             let Some(previous) = previous.filter(|_| is_deny_list) else {
                 continue;
             };
-            let list = occupy(|| match edit.force {
+            let list = block_in_place(|| match edit.force {
                 true => NetworkList::parse(&edit.content),
                 false => lists.guard().parse_deny_list(&edit.content, previous),
             });
-            let objection = occupy(|| list.objection(NetworkList::first_words(previous).count()));
+            let objection = block_in_place(|| list.shrink_warning(NetworkList::leading_networks(previous).count()));
             if let Some(reason) = objection.filter(|_| !edit.allow_shorter) {
                 let skipped = list.problems().map(|problems| format!(" ({problems})"));
                 let problem = format!(
@@ -42,12 +42,12 @@ impl SpecWriter {
                      is correct, add --allow-shorter",
                     skipped.unwrap_or_default()
                 );
-                lists.refuse(name, reason, Arc::clone(previous));
+                lists.record_rejection(name, reason, Arc::clone(previous));
                 return Err(Failure::invalid("content", problem));
             }
             let problems = list.problems();
             warnings
-                .extend(problems.map(|problems| Finding::new(format!("files.{name}"), problems)));
+                .extend(problems.map(|problems| Diagnostic::new(format!("files.{name}"), problems)));
             edit.content = list.text;
         }
         Ok(warnings)

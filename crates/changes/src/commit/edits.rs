@@ -5,32 +5,32 @@
 
 use std::sync::Arc;
 
-use hafleet_api::call::Intent;
+use hafleet_api::call::WriteIntent;
 use hafleet_api::v1::spec_edit::Action;
 use hafleet_api::{Failure, v1};
 use hafleet_cluster::Expect;
 use hafleet_dataplane::SpecOrigin;
-use hafleet_model::spec::Finding;
+use hafleet_model::spec::Diagnostic;
 use hafleet_model::{Document, Revision};
-use hafleet_state::Written;
+use hafleet_state::WriteResult;
 use tokio::sync::oneshot;
 
-use super::{Cause, SpecWriter};
+use super::{CommitCause, SpecWriter};
 use crate::edit::describe_edits;
 
 /// The maximum number of attempts to commit an edit that conflicts with concurrent writes.
-const ATTEMPTS: usize = 5;
+const MAX_ATTEMPTS: usize = 5;
 /// The spec to which edits are applied if the fleet has no spec yet.
-pub const EMPTY: &str = "version: 1\n";
+pub const EMPTY_SPEC: &str = "version: 1\n";
 /// The maximum number of queued calls that are batched into one revision.
-const TOGETHER: usize = 64;
+const MAX_BATCH_SIZE: usize = 64;
 
 /// A queued call that the holder of the edit lock may commit along with its own.
 #[derive(Debug)]
-pub(crate) struct Waiting {
+pub(crate) struct PendingEdit {
     edits: Arc<[v1::SpecEdit]>,
     author: String,
-    answer: oneshot::Sender<Written>,
+    reply: oneshot::Sender<WriteResult>,
 }
 
 impl SpecWriter {
@@ -40,8 +40,8 @@ impl SpecWriter {
         edits: &Arc<[v1::SpecEdit]>,
         origin: SpecOrigin,
         expected: Option<Revision>,
-        mut intent: Intent,
-    ) -> Result<Written, Failure> {
+        mut intent: WriteIntent,
+    ) -> Result<WriteResult, Failure> {
         // Only a call without options can share a revision with others.
         let can_batch = expected.is_none()
             && intent.comment.is_empty()
@@ -52,33 +52,33 @@ impl SpecWriter {
         }
         let (sender, mut receiver) = oneshot::channel();
         if can_batch {
-            self.waiting.lock().push(Waiting {
+            self.pending_edits.lock().push(PendingEdit {
                 edits: Arc::clone(edits),
                 author: intent.author.clone(),
-                answer: sender,
+                reply: sender,
             });
         }
         let _lock = self.edit_lock.lock().await;
         let mut written = receiver.try_recv().ok();
         if written.is_none() && can_batch {
-            written = self.make_together(&intent.author, edits).await;
+            written = self.commit_batch(&intent.author, edits).await;
         }
         let mut written = match written {
             Some(written) => written,
-            None => self.make(edits, origin, expected, intent).await?,
+            None => self.commit_edits(edits, origin, expected, intent).await?,
         };
-        written.warnings.extend(self.hidden(edits));
+        written.warnings.extend(self.override_warnings(edits));
         Ok(written)
     }
 
     /// Dequeues the pending calls of `author` in arrival order, excluding the call that `edits` belongs to.
-    fn take_waiting(&self, author: &str, edits: &Arc<[v1::SpecEdit]>) -> Vec<Waiting> {
-        let mut pending = self.waiting.lock();
+    fn take_pending(&self, author: &str, edits: &Arc<[v1::SpecEdit]>) -> Vec<PendingEdit> {
+        let mut pending = self.pending_edits.lock();
         // Also drop calls that were cancelled.
-        pending.retain(|call| !Arc::ptr_eq(&call.edits, edits) && !call.answer.is_closed());
+        pending.retain(|call| !Arc::ptr_eq(&call.edits, edits) && !call.reply.is_closed());
         let mut taken = 0;
-        let is_taken = |call: &mut Waiting| {
-            let is_taken = call.author == author && taken < TOGETHER;
+        let is_taken = |call: &mut PendingEdit| {
+            let is_taken = call.author == author && taken < MAX_BATCH_SIZE;
             taken += usize::from(is_taken);
             is_taken
         };
@@ -89,43 +89,43 @@ impl SpecWriter {
     ///
     /// Returns `None` if no call is pending or the batch fails. Each call is then committed separately, so an invalid
     /// edit fails only its own call.
-    async fn make_together(&self, author: &str, edits: &Arc<[v1::SpecEdit]>) -> Option<Written> {
-        let others = self.take_waiting(author, edits);
+    async fn commit_batch(&self, author: &str, edits: &Arc<[v1::SpecEdit]>) -> Option<WriteResult> {
+        let others = self.take_pending(author, edits);
         if others.is_empty() {
             return None;
         }
         let batch = others.iter().flat_map(|call| call.edits.iter());
         let batch: Arc<[_]> = edits.iter().chain(batch).cloned().collect();
-        let intent = Intent::new(author.to_owned(), describe_edits(&batch), false);
+        let intent = WriteIntent::new(author.to_owned(), describe_edits(&batch), false);
         let origin = SpecOrigin::to_apply(false);
-        let written = self.make(&batch, origin, None, intent).await.ok()?;
+        let written = self.commit_edits(&batch, origin, None, intent).await.ok()?;
         for call in others {
             // If the caller has disconnected, its edit is still committed, as if the response had been lost.
-            let _ = call.answer.send(written.clone());
+            let _ = call.reply.send(written.clone());
         }
         Some(written)
     }
 
     /// Applies `edits` to the newest spec, or to an empty spec if there is none, and commits the result. Retries after
     /// a conflict unless the caller requires the revision `expected`.
-    async fn make(
+    async fn commit_edits(
         &self,
         edits: &Arc<[v1::SpecEdit]>,
         origin: SpecOrigin,
         expected: Option<Revision>,
-        intent: Intent,
-    ) -> Result<Written, Failure> {
-        let mut attempts = ATTEMPTS;
+        intent: WriteIntent,
+    ) -> Result<WriteResult, Failure> {
+        let mut attempts = MAX_ATTEMPTS;
         loop {
             attempts -= 1;
-            self.fleet.expect_leader()?;
+            self.fleet.require_leader()?;
             let current = self.fleet.specs.document();
             let expect = match (&current, expected) {
                 (Some(current), _) => Expect::Revision(expected.unwrap_or(current.revision())),
                 (None, None) => Expect::Absent,
                 (None, Some(_)) => return Err(Failure::NoSpec),
             };
-            let text = current.as_deref().map_or(EMPTY, Document::body);
+            let text = current.as_deref().map_or(EMPTY_SPEC, Document::body);
             let edited = self.validator.files.edit(text, edits).await?;
             let edited = edited.map_err(|failure| match failure {
                 // The item is missing because the fleet has no spec at all.
@@ -137,7 +137,7 @@ impl SpecWriter {
             })?;
             let spec = self.validate(&edited.text, origin, &intent).await?;
             match self
-                .commit(spec, Cause::Edits(edits), expect, intent.clone())
+                .commit(spec, CommitCause::Edits(edits), expect, intent.clone())
                 .await
             {
                 Err(error) if error.is_conflict() && expected.is_none() && attempts > 0 => {}
@@ -147,7 +147,7 @@ impl SpecWriter {
     }
 
     /// Returns a warning for each weight in `edits` that an override masks.
-    fn hidden(&self, edits: &[v1::SpecEdit]) -> Vec<Finding> {
+    fn override_warnings(&self, edits: &[v1::SpecEdit]) -> Vec<Diagnostic> {
         let overrides = self.fleet.overrides.newest().value;
         let updates = edits.iter().filter(|edit| edit.action() == Action::Set);
         let warnings = updates.filter_map(|edit| {
@@ -159,7 +159,7 @@ impl SpecWriter {
                  weight {path}` to remove the override",
                 server_override.provenance.author
             );
-            Some(Finding::new("", message))
+            Some(Diagnostic::new("", message))
         });
         warnings.collect()
     }

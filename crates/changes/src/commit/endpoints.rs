@@ -7,22 +7,22 @@
 use std::collections::BTreeSet;
 use std::future::ready;
 
-use hafleet_model::endpoints::{Endpoint, OF_SPEC};
+use hafleet_model::endpoints::{Endpoint, STATIC_SOURCE};
 use hafleet_model::spec::Backend;
 use hafleet_model::{Endpoints, Spec};
 use hafleet_state::Fleet;
 
 /// Copies the static servers that the spec `text` replaces with discovery into the endpoints. A failure does not stop
 /// the commit.
-pub(crate) async fn keep_serving(fleet: &Fleet, text: &str, author: &str) {
+pub(crate) async fn retain_static_servers(fleet: &Fleet, text: &str, author: &str) {
     let (Some(before), Ok(after)) = (fleet.specs.newest(), fleet.specs.read_text(text)) else {
         return;
     };
     let copied = fleet.endpoints.rewrite(author, |newest| {
-        ready(with_servers_of(
+        ready(with_static_servers(
             &before.spec,
             &after.spec,
-            &newest.found.endpoints,
+            &newest.readable.endpoints,
         ))
     });
     if let Err(reason) = copied.await {
@@ -35,17 +35,17 @@ pub(crate) async fn keep_serving(fleet: &Fleet, text: &str, author: &str) {
 
 /// Returns `endpoints` with copies of the static servers that discovery replaces, or `None` if there is nothing to
 /// copy.
-fn with_servers_of(before: &Spec, after: &Spec, endpoints: &Endpoints) -> Option<Endpoints> {
+fn with_static_servers(before: &Spec, after: &Spec, endpoints: &Endpoints) -> Option<Endpoints> {
     let copies = after.backends.iter().filter_map(|backend| {
-        let existing = endpoints.of(&backend.name);
-        if backend.sources.is_empty() || existing.iter().any(|endpoint| endpoint.source != OF_SPEC) {
+        let existing = endpoints.for_backend(&backend.name);
+        if backend.sources.is_empty() || existing.iter().any(|endpoint| endpoint.source != STATIC_SOURCE) {
             return None;
         }
         let old = before
             .backends
             .iter()
             .find(|old| old.name == backend.name)?;
-        let copies = leaving(old, backend);
+        let copies = removed_servers(old, backend);
         let is_new = !copies.is_empty() && copies != existing;
         is_new.then(|| (backend.name.clone(), copies))
     });
@@ -61,7 +61,7 @@ fn with_servers_of(before: &Spec, after: &Spec, endpoints: &Endpoints) -> Option
 
 /// Returns the servers that `after` no longer lists, as endpoints. Backup servers and servers addressed by host name
 /// are omitted.
-fn leaving(before: &Backend, after: &Backend) -> Vec<Endpoint> {
+fn removed_servers(before: &Backend, after: &Backend) -> Vec<Endpoint> {
     let remaining: BTreeSet<_> = after.servers.iter().map(|server| &server.name).collect();
     let servers = before.servers.iter();
     let removed = servers.filter(|server| !server.backup && !remaining.contains(&server.name));
@@ -73,7 +73,7 @@ fn leaving(before: &Backend, after: &Backend) -> Vec<Endpoint> {
                 port: server.port,
                 weight: server.weight,
                 zone: None,
-                source: OF_SPEC.to_owned(),
+                source: STATIC_SOURCE.to_owned(),
             })
         })
         .collect();
@@ -87,45 +87,45 @@ mod tests {
 
     use super::*;
 
-    fn read(backend: &str) -> Spec {
+    fn spec_with_backend(backend: &str) -> Spec {
         let text = format!("version: 1\nbackends: [{{name: app, {backend}}}]");
         spec::load(&text).unwrap().spec
     }
 
     fn names(endpoints: &Endpoints) -> Vec<&str> {
-        let servers = endpoints.of("app").iter();
+        let servers = endpoints.for_backend("app").iter();
         servers.map(|server| server.name.as_str()).collect()
     }
 
     #[test]
     fn replaced_static_servers_are_copied_once() {
-        let static_spec = read(
+        let static_spec = spec_with_backend(
             "servers: [{name: b, address: 192.0.2.2, port: 80}, {name: a, address: 192.0.2.1, port: 80}, \
              {name: spare, address: 192.0.2.3, port: 80, backup: true}]",
         );
         let source = "sources: [{file: {path: /etc/app.json}}]";
         let discovered = Endpoints::default();
-        let copied = with_servers_of(&static_spec, &read(source), &discovered).unwrap();
+        let copied = with_static_servers(&static_spec, &spec_with_backend(source), &discovered).unwrap();
         assert_eq!(names(&copied), ["a", "b"]);
-        assert_eq!(with_servers_of(&static_spec, &read(source), &copied), None);
+        assert_eq!(with_static_servers(&static_spec, &spec_with_backend(source), &copied), None);
 
         let mixed = format!("servers: [{{name: a, address: 192.0.2.1, port: 80}}], {source}");
-        let copied = with_servers_of(&static_spec, &read(&mixed), &discovered).unwrap();
+        let copied = with_static_servers(&static_spec, &spec_with_backend(&mixed), &discovered).unwrap();
         assert_eq!(names(&copied), ["b"]);
     }
 
     #[test]
     fn nothing_is_copied_unless_discovery_replaces_servers() {
-        let static_spec = read("servers: [{name: a, address: 192.0.2.1, port: 80}]");
+        let static_spec = spec_with_backend("servers: [{name: a, address: 192.0.2.1, port: 80}]");
         let discovered = Endpoints::default();
-        assert_eq!(with_servers_of(&static_spec, &read("servers: []"), &discovered), None);
-        let source = read("sources: [{file: {path: /etc/app.json}}]");
-        assert_eq!(with_servers_of(&source, &source, &discovered), None);
+        assert_eq!(with_static_servers(&static_spec, &spec_with_backend("servers: []"), &discovered), None);
+        let source = spec_with_backend("sources: [{file: {path: /etc/app.json}}]");
+        assert_eq!(with_static_servers(&source, &source, &discovered), None);
         // A source has already discovered servers.
-        let mut discovered = with_servers_of(&static_spec, &source, &discovered).unwrap();
+        let mut discovered = with_static_servers(&static_spec, &source, &discovered).unwrap();
         for server in discovered.backends.values_mut().flatten() {
             server.source = "file".to_owned();
         }
-        assert_eq!(with_servers_of(&static_spec, &source, &discovered), None);
+        assert_eq!(with_static_servers(&static_spec, &source, &discovered), None);
     }
 }

@@ -7,23 +7,23 @@ pub(crate) mod endpoints;
 
 use std::sync::Arc;
 
-use hafleet_api::call::Intent;
+use hafleet_api::call::WriteIntent;
 use hafleet_api::v1::trace_part::Work;
 use hafleet_api::{Failure, v1};
 use hafleet_cluster::{Expect, WriteRequest};
 use hafleet_dataplane::SpecOrigin;
 use hafleet_kit::Stopwatch;
 use hafleet_model::rollout::Rollout;
-use hafleet_model::{Document, DocumentKind, Overrides, Revision, Texts};
-use hafleet_state::unwritten;
-use hafleet_state::{Author, Fleet, OverridesUpdate, Traces, Written, now_ms};
+use hafleet_model::{Document, DocumentKind, Overrides, Revision, Attachments};
+use hafleet_state::write_failure;
+use hafleet_state::{Author, Fleet, OverridesUpdate, Traces, WriteResult, now_ms};
 use parking_lot::Mutex;
 
-use crate::rollout_store::{Ending, RolloutStore, expect_spec, node_names};
+use crate::rollout_store::{RolloutEnding, RolloutStore, expect_spec, node_names};
 use crate::validate::{ValidatedSpec, Validator};
 use candidate::CandidateEffect;
-use edits::Waiting;
-use endpoints::keep_serving;
+use edits::PendingEdit;
+use endpoints::retain_static_servers;
 
 /// Commits specs on the leader, and keeps the overrides and the endpoints consistent with them.
 pub(crate) struct SpecWriter {
@@ -34,12 +34,12 @@ pub(crate) struct SpecWriter {
     /// Held during an edit, the start of a canary and a promotion, so that no candidate misses an edit (invariant I19).
     edit_lock: tokio::sync::Mutex<()>,
     /// Edits that are waiting for the lock. Its holder may commit them together with its own.
-    waiting: Mutex<Vec<Waiting>>,
+    pending_edits: Mutex<Vec<PendingEdit>>,
 }
 
 /// The relation of a committed spec to the previous spec.
 #[derive(Clone, Copy)]
-pub(crate) enum Cause<'a> {
+pub(crate) enum CommitCause<'a> {
     /// The spec replaces the previous spec.
     Replace,
     /// The spec results from these edits, which must also be applied to any candidate.
@@ -56,7 +56,7 @@ impl SpecWriter {
             store,
             traces,
             edit_lock: tokio::sync::Mutex::default(),
-            waiting: Mutex::default(),
+            pending_edits: Mutex::default(),
         }
     }
 
@@ -65,12 +65,12 @@ impl SpecWriter {
         &self,
         text: &'a str,
         origin: SpecOrigin,
-        intent: &Intent,
+        intent: &WriteIntent,
     ) -> Result<ValidatedSpec<'a>, Failure> {
-        self.fleet.expect_leader()?;
+        self.fleet.require_leader()?;
         let mut stopwatch = Stopwatch::default();
-        if !intent.spent.is_zero() {
-            stopwatch.done("prepare the call", intent.spent);
+        if !intent.preparation_time.is_zero() {
+            stopwatch.record("prepare the call", intent.preparation_time);
         }
         self.validator.validate(text, origin, stopwatch).await
     }
@@ -79,14 +79,14 @@ impl SpecWriter {
     pub(crate) async fn commit(
         &self,
         mut spec: ValidatedSpec<'_>,
-        cause: Cause<'_>,
+        cause: CommitCause<'_>,
         expect: Expect,
-        intent: Intent,
-    ) -> Result<Written, Failure> {
+        intent: WriteIntent,
+    ) -> Result<WriteResult, Failure> {
         let (text, author) = (spec.text(), intent.author.as_str());
-        let (current, last_wave) = (self.fleet.specs.document(), self.fleet.promoted());
+        let (current, last_wave) = (self.fleet.specs.document(), self.fleet.promoted_rollout());
         let edits = match cause {
-            Cause::Edits(edits) if !edits.is_empty() => Some(edits),
+            CommitCause::Edits(edits) if !edits.is_empty() => Some(edits),
             _ => None,
         };
         // 1a. Write the edited candidate to the overrides.
@@ -99,16 +99,16 @@ impl SpecWriter {
                 && [Expect::Any, Expect::Revision(current.revision())].contains(&expect)
         };
         let written = if let Some(current) = current.filter(is_same) {
-            Written::as_it_is(&self.fleet.cluster, &current, author).await
+            WriteResult::confirm_existing(&self.fleet.cluster, &current, author).await
         } else {
-            spec.stopwatch.begin("store it on a majority");
+            spec.stopwatch.start("store it on a majority");
             // 1b. Otherwise roll back any candidate that the new spec would revive.
             if let CandidateEffect::None = effect {
                 spec.warnings
-                    .extend(self.store.make_way(text, Author::of(&intent)).await?);
+                    .extend(self.store.prepare_spec_write(text, Author::from_intent(&intent)).await?);
             }
             // 2. Copy the static servers that discovery replaces into the endpoints.
-            keep_serving(&self.fleet, text, author).await;
+            retain_static_servers(&self.fleet, text, author).await;
             // 3. Write the spec.
             let request = WriteRequest {
                 kind: DocumentKind::Spec,
@@ -119,38 +119,38 @@ impl SpecWriter {
                 force: intent.force,
                 texts: spec.files,
             };
-            let written = self.fleet.cluster.write(request).await.map_err(unwritten)?;
+            let written = self.fleet.cluster.write(request).await.map_err(write_failure)?;
             // 4a. Record the end of a canary whose candidate could not be edited.
             if let CandidateEffect::Ends(ending) = effect {
                 spec.warnings.push(self.end_canary(ending, author).await);
             }
             self.traces
-                .add(&written.header, Work::Write, &spec.stopwatch.take(), None);
-            Written::from(written)
+                .record(&written.header, Work::Write, &spec.stopwatch.take(), None);
+            WriteResult::from(written)
         };
         // 4b. Record the end of a last wave.
         let revision = Some(written.header.stamp.revision);
-        let last_wave = last_wave.filter(|_| !matches!(cause, Cause::Revert));
+        let last_wave = last_wave.filter(|_| !matches!(cause, CommitCause::Revert));
         if let Some(rollout) = last_wave.filter(|rollout| rollout.promoted() != revision) {
             let ending = match edits {
-                Some(_) => Ending::cut_short(author),
-                None => Ending::Replaced(format!("{author} replaced it during the last wave")),
+                Some(_) => RolloutEnding::interrupted_by(author),
+                None => RolloutEnding::Replaced(format!("{author} replaced it during the last wave")),
             };
             self.store
                 .interrupt_last_wave(&rollout, author, &ending)
                 .await;
         }
-        Ok(written.with(spec.warnings))
+        Ok(written.with_warnings(spec.warnings))
     }
 
     /// Commits `text`, which nodes have run before. Its tests and its ports are not checked again.
     pub(crate) async fn commit_stored(
         &self,
         text: &str,
-        cause: Cause<'_>,
+        cause: CommitCause<'_>,
         expect: Expect,
-        intent: Intent,
-    ) -> Result<Written, Failure> {
+        intent: WriteIntent,
+    ) -> Result<WriteResult, Failure> {
         let spec = self.validate(text, SpecOrigin::Stored, &intent).await?;
         self.commit(spec, cause, expect, intent).await
     }
@@ -159,17 +159,17 @@ impl SpecWriter {
     pub(crate) async fn promote(
         &self,
         rollout: &Rollout,
-        intent: Intent,
-    ) -> Result<Written, Failure> {
+        intent: WriteIntent,
+    ) -> Result<WriteResult, Failure> {
         let _lock = self.edit_lock.lock().await;
         let base = self.fleet.specs.document().ok_or(Failure::NoSpec)?;
         let stored = self
             .fleet
             .rollout()
-            .filter(|(stored, _)| stored.is_of(rollout));
+            .filter(|(stored, _)| stored.has_same_candidate(rollout));
         let (_, text) = stored.ok_or(Failure::NoRollout)?;
         let expect = Expect::Revision(base.revision());
-        self.commit_stored(&text, Cause::Replace, expect, intent)
+        self.commit_stored(&text, CommitCause::Replace, expect, intent)
             .await
     }
 
@@ -178,9 +178,9 @@ impl SpecWriter {
     pub(crate) async fn store_candidate(
         &self,
         rollout: &Arc<Rollout>,
-        files: &Texts,
+        files: &Attachments,
         expected: Revision,
-    ) -> Result<Option<hafleet_cluster::Written>, Failure> {
+    ) -> Result<Option<hafleet_cluster::WriteReceipt>, Failure> {
         let author = &rollout.provenance.author;
         // Without the lock, a concurrent edit would not be applied to the candidate.
         let _lock = self.edit_lock.lock().await;
@@ -190,7 +190,7 @@ impl SpecWriter {
             let mut overrides = stored.clone();
             let is_different = |before: &Arc<Rollout>| before.given != rollout.given;
             if stored.rollout.as_ref().is_some_and(is_different) {
-                overrides.take_back(format!("{author} replaced it with another spec"), now_ms());
+                overrides.roll_back(format!("{author} replaced it with another spec"), now_ms());
             }
             overrides.rollout = Some(Arc::clone(rollout));
             let comment = match node_names(&rollout.nodes).as_str() {

@@ -37,15 +37,15 @@ fn edit(action: Action, path: &str, fields: &str) -> v1::SpecEdit {
     }
 }
 
-fn done(edits: &[v1::SpecEdit]) -> Result<Option<String>, Failure> {
-    edited(SPEC, &load(SPEC).unwrap().spec, edits, |text| {
+fn apply_to_spec(edits: &[v1::SpecEdit]) -> Result<Option<String>, Failure> {
+    apply_edits(SPEC, &load(SPEC).unwrap().spec, edits, |text| {
         load(text).map(Arc::new)
     })
 }
 
 /// Returns the lines that `edits` remove and add.
-fn lines(edits: &[v1::SpecEdit]) -> Vec<String> {
-    let after = done(edits).unwrap().expect("a change");
+fn diff_lines(edits: &[v1::SpecEdit]) -> Vec<String> {
+    let after = apply_to_spec(edits).unwrap().expect("a change");
     let diff = hafleet_model::diff::unified("a", SPEC, "b", &after);
     let lines = diff.lines().skip(2);
     let lines = lines.filter(|line| line.starts_with(['+', '-']));
@@ -56,51 +56,51 @@ fn lines(edits: &[v1::SpecEdit]) -> Vec<String> {
 fn added_server_matches_style_of_previous_item() {
     let server = r#"{"address": "10.0.0.9", "port": 8080}"#;
     assert_eq!(
-        lines(&[edit(Action::Add, "app/z", server)]),
+        diff_lines(&[edit(Action::Add, "app/z", server)]),
         ["+  - {name: z, address: 10.0.0.9, port: 8080}"]
     );
     assert_eq!(
-        lines(&[edit(Action::Add, "api/z", server)]),
+        diff_lines(&[edit(Action::Add, "api/z", server)]),
         ["+  - name: z", "+    address: 10.0.0.9", "+    port: 8080"]
     );
     for backend in ["empty", "bracketed"] {
         let path = format!("{backend}/z");
-        assert!(!lines(&[edit(Action::Add, &path, server)]).is_empty());
+        assert!(!diff_lines(&[edit(Action::Add, &path, server)]).is_empty());
     }
 }
 
 #[test]
 fn only_changed_lines_are_rewritten() {
     assert_eq!(
-        lines(&[edit(Action::Set, "app/a", r#"{"port": 81}"#)]),
+        diff_lines(&[edit(Action::Set, "app/a", r#"{"port": 81}"#)]),
         [
             "-  - {name: a, address: 10.0.0.1, port: 80}   # oldest",
             "+  - {name: a, address: 10.0.0.1, port: 81}   # oldest"
         ]
     );
     assert_eq!(
-        lines(&[edit(Action::Set, "api/c", r#"{"weight": 5}"#)]),
+        diff_lines(&[edit(Action::Set, "api/c", r#"{"weight": 5}"#)]),
         ["+    weight: 5"]
     );
     assert_eq!(
-        lines(&[edit(Action::Set, "api/c", r#"{"address": "10.0.0.5"}"#)]),
+        diff_lines(&[edit(Action::Set, "api/c", r#"{"address": "10.0.0.5"}"#)]),
         ["-    address: 10.0.0.3", "+    address: 10.0.0.5"]
     );
     assert_eq!(
-        lines(&[edit(Action::Remove, "app/b", "")]),
+        diff_lines(&[edit(Action::Remove, "app/b", "")]),
         ["-  - {name: b, address: 10.0.0.2, port: 80}"]
     );
     assert_eq!(
-        lines(&[edit(Action::Remove, "empty", "")]),
+        diff_lines(&[edit(Action::Remove, "empty", "")]),
         ["-- {name: empty}"]
     );
-    assert!(!lines(&[edit(Action::Remove, "api/c", "")]).is_empty());
+    assert!(!diff_lines(&[edit(Action::Remove, "api/c", "")]).is_empty());
 }
 
 #[test]
 fn several_edits_are_one_change() {
     let server = r#"{"address": "10.0.0.9", "port": 8080}"#;
-    let after = done(&[
+    let after = apply_to_spec(&[
         edit(Action::Add, "new", r#"{"balance": "leastconn"}"#),
         edit(Action::Add, "new/z", server),
         edit(Action::Remove, "app/a", ""),
@@ -117,8 +117,8 @@ fn repeated_edit_is_idempotent_and_invalid_edit_is_rejected() {
         edit(Action::Add, "app/a", same),
         edit(Action::Remove, "app/gone", ""),
     ];
-    assert_eq!(done(&edits).unwrap(), None);
-    let error_message = |edits: &[v1::SpecEdit]| done(edits).unwrap_err().to_string();
+    assert_eq!(apply_to_spec(&edits).unwrap(), None);
+    let error_message = |edits: &[v1::SpecEdit]| apply_to_spec(edits).unwrap_err().to_string();
     let other = r#"{"address": "10.0.0.1", "port": 81}"#;
     let conflict = error_message(&[edit(Action::Add, "app/a", other)]);
     assert!(
@@ -131,12 +131,12 @@ fn repeated_edit_is_idempotent_and_invalid_edit_is_rejected() {
     assert!(unknown.contains("prot"), "{unknown}");
     assert!(error_message(&[edit(Action::Add, "app/z", "[")]).contains("JSON"));
     let bad = r#"{"address": "10.0.0.1", "port": 0}"#;
-    assert!(done(&[edit(Action::Add, "app/z", bad)]).is_err());
+    assert!(apply_to_spec(&[edit(Action::Add, "app/z", bad)]).is_err());
 }
 
 #[test]
 fn adding_existing_backend_compares_only_given_fields() {
-    let add = |fields: &str| done(&[edit(Action::Add, "app", fields)]);
+    let add = |fields: &str| apply_to_spec(&[edit(Action::Add, "app", fields)]);
     assert_eq!(add("").unwrap(), None);
     assert_eq!(add(r#"{"balance": "roundrobin"}"#).unwrap(), None);
     let conflict = add(r#"{"balance": "leastconn"}"#).unwrap_err().to_string();
@@ -152,7 +152,7 @@ fn flow_style_yaml_is_not_treated_as_json() {
     let spec = load(text).unwrap().spec.clone();
     let fields = r#"{"address": "10.0.0.2", "port": 80}"#;
     let edits = [edit(Action::Add, "app/b", fields)];
-    let result = edited(text, &spec, &edits, |text| load(text).map(Arc::new));
+    let result = apply_edits(text, &spec, &edits, |text| load(text).map(Arc::new));
     let result = result.unwrap().unwrap();
     assert!(
         result.starts_with("{version: 1") && result.contains("10.0.0.2"),
@@ -172,11 +172,11 @@ fn load_balancers_can_be_added_changed_and_removed() {
         "version: 1\n",
         "{\n  \"version\": 1,\n  \"backends\": [{\"name\": \"x\"}]\n}\n",
     ] {
-        all_steps(text.to_owned(), &edit);
+        run_load_balancer_edits(text.to_owned(), &edit);
     }
 }
 
-fn all_steps(mut text: String, edit: &dyn Fn(Action, &str, &str) -> v1::SpecEdit) {
+fn run_load_balancer_edits(mut text: String, edit: &dyn Fn(Action, &str, &str) -> v1::SpecEdit) {
     let listener = r#"{"listeners": [{"port": 8080, "protocol": "http", "instance_port": 80}], "availability_zones": ["a"], "created_at": "2026-12-21T10:00:00Z"}"#;
     let steps = [
         edit(Action::Add, "shop", listener),
@@ -220,7 +220,7 @@ fn all_steps(mut text: String, edit: &dyn Fn(Action, &str, &str) -> v1::SpecEdit
     ];
     for step in steps {
         let loaded = load(&text).unwrap();
-        let result = edited(&text, &loaded.spec, std::slice::from_ref(&step), |text| {
+        let result = apply_edits(&text, &loaded.spec, std::slice::from_ref(&step), |text| {
             load(text).map(Arc::new)
         });
         match result {

@@ -8,8 +8,8 @@ use hafleet_model::spec::{self, SpecFile};
 use serde_json::{Map, Value, json};
 use yamlpath::{Component, Route};
 
-use super::text::Text;
-use super::{key, too_special};
+use super::text::SpecText;
+use super::{key, unsupported_syntax};
 
 const FILES: &str = "files";
 const SHA256: &str = "sha256";
@@ -17,17 +17,17 @@ const SHA256: &str = "sha256";
 const MAX_VALUES: usize = 600_000;
 
 /// The entries of `files` as written in the text, by name.
-pub(crate) type Entries = BTreeMap<String, SpecFile>;
+pub(crate) type FileEntries = BTreeMap<String, SpecFile>;
 
 /// A spec text split around its block-style `files` section.
-struct Section<'t> {
+struct FilesSection<'t> {
     before: &'t str,
     lines: &'t str,
     after: &'t str,
 }
 
-impl<'t> Section<'t> {
-    fn of(text: &'t str) -> Option<Self> {
+impl<'t> FilesSection<'t> {
+    fn find(text: &'t str) -> Option<Self> {
         let (mut offset, mut start) = (0, None);
         for line in text.split_inclusive('\n') {
             let is_inside = line.starts_with([' ', '\t', '#']) || line.trim().is_empty();
@@ -51,15 +51,15 @@ impl<'t> Section<'t> {
 ///
 /// # Errors
 /// Fails if the entries use YAML syntax that cannot be parsed separately from the spec.
-pub(crate) fn entries(text: &str) -> Result<Entries, Failure> {
+pub(crate) fn entries(text: &str) -> Result<FileEntries, Failure> {
     let parse = |text: &str| {
-        let root = spec::read(text, MAX_VALUES).ok()?;
+        let root = spec::parse_yaml(text, MAX_VALUES).ok()?;
         let entries = root.get(FILES).cloned();
         serde_json::from_value(entries.unwrap_or_else(|| json!({}))).ok()
     };
-    let section = Section::of(text).and_then(|section| parse(section.lines));
+    let section = FilesSection::find(text).and_then(|section| parse(section.lines));
     let entries = section.or_else(|| parse(text));
-    entries.ok_or_else(|| too_special("`files` cannot be parsed separately"))
+    entries.ok_or_else(|| unsupported_syntax("`files` cannot be parsed separately"))
 }
 
 /// Returns `text` with an entry `name` whose content is stored outside the text.
@@ -72,22 +72,22 @@ pub(crate) fn with_entry(text: &str, name: &str) -> Result<String, Failure> {
         return Ok(text.to_owned());
     }
     let entry = json!({});
-    if let Some(text) = changed_json(text, |files| {
+    if let Some(text) = patch_json(text, |files| {
         files.insert(name.to_owned(), entry.clone());
     }) {
         return Ok(text);
     }
-    if Section::of(text).is_none() && !is_flow(text) && entries.is_empty() {
-        let without_files = changed(text, |text| {
+    if FilesSection::find(text).is_none() && !is_flow(text) && entries.is_empty() {
+        let without_files = patch_yaml(text, |text| {
             text.set(&Route::default(), FILES, &Value::Null)
         });
         let without_files = without_files.unwrap_or_else(|_| text.to_owned());
         let before = without_files.trim_end();
         return Ok(format!("{before}\n{FILES}:\n  {name}: {{}}\n"));
     }
-    changed(text, |text| match entries.is_empty() {
+    patch_yaml(text, |text| match entries.is_empty() {
         true => text.set(&Route::default(), FILES, &json!({ name: entry })),
-        false => text.set(&list(), name, &entry),
+        false => text.set(&files_route(), name, &entry),
     })
 }
 
@@ -100,15 +100,15 @@ pub(crate) fn without_entry(text: &str, name: &str) -> Result<String, Failure> {
     if !entries.contains_key(name) {
         return Ok(text.to_owned());
     }
-    if let Some(text) = changed_json(text, |files| drop(files.shift_remove(name))) {
+    if let Some(text) = patch_json(text, |files| drop(files.shift_remove(name))) {
         return Ok(text);
     }
-    match (entries.len(), Section::of(text)) {
+    match (entries.len(), FilesSection::find(text)) {
         (1, Some(section)) => Ok([section.before, section.after].concat()),
-        (1, None) => changed(text, |text| {
+        (1, None) => patch_yaml(text, |text| {
             text.set(&Route::default(), FILES, &Value::Null)
         }),
-        _ => changed(text, |text| text.set(&list(), name, &Value::Null)),
+        _ => patch_yaml(text, |text| text.set(&files_route(), name, &Value::Null)),
     }
 }
 
@@ -120,7 +120,7 @@ pub(crate) fn with_digests(text: &str, digests: &[(&str, Digest)]) -> Result<Str
     if digests.is_empty() {
         return Ok(text.to_owned());
     }
-    let json = changed_json(text, |files| {
+    let json = patch_json(text, |files| {
         for (name, digest) in digests {
             if let Some(Value::Object(entry)) = files.get_mut(*name) {
                 entry.insert(SHA256.to_owned(), digest.to_string().into());
@@ -130,24 +130,24 @@ pub(crate) fn with_digests(text: &str, digests: &[(&str, Digest)]) -> Result<Str
     if let Some(text) = json {
         return Ok(text);
     }
-    let patched = changed(text, |text| {
+    let patched = patch_yaml(text, |text| {
         digests.iter().try_for_each(|(name, digest)| {
-            let entry = list().with_keys([Component::Key((*name).to_owned().into())]);
+            let entry = files_route().with_keys([Component::Key((*name).to_owned().into())]);
             text.set(&entry, SHA256, &digest.to_string().into())
         })
     })?;
     let entries = entries(&patched)?;
     let has_digest = |(name, digest): &(&str, Digest)| {
-        let stored = entries.get(*name).and_then(SpecFile::kept);
+        let stored = entries.get(*name).and_then(SpecFile::attachment_digest);
         stored == Some(*digest)
     };
     match digests.iter().all(has_digest) {
         true => Ok(patched),
-        false => Err(too_special("the edited text would have a different meaning")),
+        false => Err(unsupported_syntax("the edited text would have a different meaning")),
     }
 }
 
-fn list() -> Route<'static> {
+fn files_route() -> Route<'static> {
     Route::default().with_keys([key(FILES)])
 }
 
@@ -156,23 +156,23 @@ fn is_flow(text: &str) -> bool {
 }
 
 /// Applies `change` to the `files` section alone if possible, and otherwise to the whole `text`.
-fn changed(
+fn patch_yaml(
     text: &str,
-    change: impl Fn(&mut Text) -> Result<(), Failure>,
+    change: impl Fn(&mut SpecText) -> Result<(), Failure>,
 ) -> Result<String, Failure> {
-    if let Some(section) = Section::of(text) {
-        let mut lines = Text::from(section.lines.to_owned());
+    if let Some(section) = FilesSection::find(text) {
+        let mut lines = SpecText::from(section.lines.to_owned());
         if change(&mut lines).is_ok() {
             return Ok([section.before, &lines.text, section.after].concat());
         }
     }
-    let mut whole = Text::from(text.to_owned());
+    let mut whole = SpecText::from(text.to_owned());
     change(&mut whole)?;
     Ok(whole.text)
 }
 
 /// Applies `change` to the `files` object of `text`. Returns `None` if `text` is not JSON.
-fn changed_json(text: &str, change: impl FnOnce(&mut Map<String, Value>)) -> Option<String> {
+fn patch_json(text: &str, change: impl FnOnce(&mut Map<String, Value>)) -> Option<String> {
     let mut root: Map<String, Value> = serde_json::from_str(text).ok()?;
     let files = root.entry(FILES).or_insert_with(|| json!({}));
     change(files.as_object_mut()?);
@@ -205,7 +205,7 @@ mod tests {
         for text in texts {
             let changed = with_digests(text, &[("a.map", digest())]).unwrap();
             let entries = entries(&changed).unwrap();
-            assert_eq!(entries["a.map"].kept(), Some(digest()), "{changed}");
+            assert_eq!(entries["a.map"].attachment_digest(), Some(digest()), "{changed}");
             let comments = |text: &str| text.matches('#').count();
             assert_eq!(comments(&changed), comments(text), "{changed}");
             let again = with_digests(&changed, &[("a.map", digest())]).unwrap();

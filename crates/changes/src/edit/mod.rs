@@ -15,14 +15,14 @@ use hafleet_api::{Failure, v1};
 use hafleet_kit::abridged;
 use hafleet_model::Spec;
 use hafleet_model::spec::{
-    Backend, Findings, LoadBalancer, LoadedSpec, Server, lines_of_items, lines_of_servers,
+    Backend, Diagnostics, LoadBalancer, LoadedSpec, Server, item_line_range, server_line_range,
 };
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 use serde_json::{Map, Value};
 use yamlpath::{Component, Route};
 
-use text::{Text, flow};
+use text::{SpecText, format_flow};
 
 type Fields = Map<String, Value>;
 
@@ -31,21 +31,21 @@ type Fields = Map<String, Value>;
 ///
 /// # Errors
 /// Fails if an edit is invalid or the text cannot be edited in place.
-pub(crate) fn edited(
+pub(crate) fn apply_edits(
     text: &str,
     spec: &Spec,
     edits: &[v1::SpecEdit],
-    parse: impl Fn(&str) -> Result<Arc<LoadedSpec>, Findings>,
+    parse: impl Fn(&str) -> Result<Arc<LoadedSpec>, Diagnostics>,
 ) -> Result<Option<String>, Failure> {
     // Parsing an excerpt is faster than parsing the whole text, and works for nearly all specs.
-    if let Ok(result) = edited_with(text, spec, edits, &parse, true) {
+    if let Ok(result) = try_apply_edits(text, spec, edits, &parse, true) {
         return Ok(result);
     }
-    edited_with(text, spec, edits, &parse, false)
+    try_apply_edits(text, spec, edits, &parse, false)
 }
 
 /// Rewrites the JSON `text`, parsed as `root`, from `spec` to `desired`. Unchanged values keep their original form.
-fn edited_json(text: &str, mut root: Value, spec: &Spec, desired: &Spec) -> Option<String> {
+fn edit_json(text: &str, mut root: Value, spec: &Spec, desired: &Spec) -> Option<String> {
     let (before, after) = (
         serde_json::to_value(spec).ok()?,
         serde_json::to_value(desired).ok()?,
@@ -91,81 +91,81 @@ fn merge(source: &mut Value, before: &Value, after: &Value) {
     }
 }
 
-fn edited_with(
+fn try_apply_edits(
     text: &str,
     spec: &Spec,
     edits: &[v1::SpecEdit],
-    parse: impl Fn(&str) -> Result<Arc<LoadedSpec>, Findings>,
+    parse: impl Fn(&str) -> Result<Arc<LoadedSpec>, Diagnostics>,
     use_excerpts: bool,
 ) -> Result<Option<String>, Failure> {
     let mut desired = spec.clone();
     // For YAML this fails early, at the first character or the first unquoted word.
     let json = serde_json::from_str(text).ok();
-    let mut patched = Text::from(text.to_owned());
+    let mut patched = SpecText::from(text.to_owned());
     patched.is_json = json.is_some();
     // File edits are applied afterwards; see `files`.
     for edit in edits.iter().filter(|edit| edit.file.is_empty()) {
         let root = Route::default();
         if !edit.load_balancer.is_empty() {
-            let change = Change::read(edit, &edit.load_balancer)?;
+            let change = ItemEdit::parse(edit, &edit.load_balancer)?;
             let list = &mut desired.load_balancers;
-            let lines = |indices| lines_of_items(&patched.text, LoadBalancer::LIST, indices);
-            match Part::of(&patched.text, list, change.name, lines).filter(|_| use_excerpts) {
+            let lines = |indices| item_line_range(&patched.text, LoadBalancer::LIST, indices);
+            match Excerpt::extract(&patched.text, list, change.name, lines).filter(|_| use_excerpts) {
                 Some(mut excerpt) => {
-                    change.make(list, &root, &mut excerpt.text)?;
-                    patched.text = excerpt.whole();
+                    change.apply(list, &root, &mut excerpt.text)?;
+                    patched.text = excerpt.into_full_text();
                 }
-                None => change.make(list, &root, &mut patched)?,
+                None => change.apply(list, &root, &mut patched)?,
             }
             continue;
         }
         if edit.server.is_empty() {
-            let change = Change::read(edit, &edit.backend)?;
-            change.make(&mut desired.backends, &root, &mut patched)?;
+            let change = ItemEdit::parse(edit, &edit.backend)?;
+            change.apply(&mut desired.backends, &root, &mut patched)?;
             continue;
         }
-        let change = Change::read(edit, &edit.server)?;
-        let index = place(&desired.backends, &edit.backend)?;
+        let change = ItemEdit::parse(edit, &edit.server)?;
+        let index = index_of(&desired.backends, &edit.backend)?;
         let Some(backend) = desired.backends.get_mut(index) else {
             continue;
         };
-        let lines = |servers| lines_of_servers(&patched.text, index, servers);
-        match Part::of(&patched.text, &backend.servers, &edit.server, lines).filter(|_| use_excerpts) {
+        let lines = |servers| server_line_range(&patched.text, index, servers);
+        match Excerpt::extract(&patched.text, &backend.servers, &edit.server, lines).filter(|_| use_excerpts) {
             Some(mut excerpt) => {
-                change.make(&mut backend.servers, &root, &mut excerpt.text)?;
-                patched.text = excerpt.whole();
+                change.apply(&mut backend.servers, &root, &mut excerpt.text)?;
+                patched.text = excerpt.into_full_text();
             }
             None => {
                 let parent = root.with_keys([key(Backend::LIST), Component::Index(index)]);
-                change.make(&mut backend.servers, &parent, &mut patched)?;
+                change.apply(&mut backend.servers, &parent, &mut patched)?;
             }
         }
     }
     if desired == *spec {
         return Ok(None);
     }
-    let json = json.and_then(|root| edited_json(text, root, spec, &desired));
-    let patched = json.map_or(patched, Text::from);
+    let json = json.and_then(|root| edit_json(text, root, spec, &desired));
+    let patched = json.map_or(patched, SpecText::from);
     let loaded = parse(&patched.text).map_err(Failure::InvalidSpec)?;
     match loaded.spec == desired {
         true => Ok(Some(patched.text)),
-        false => Err(too_special("the edited text would have a different meaning")),
+        false => Err(unsupported_syntax("the edited text would have a different meaning")),
     }
 }
 
 /// Two adjacent items of a long list, extracted as a small YAML document.
-struct Part {
+struct Excerpt {
     /// The list's key and a newline, which are prepended to the items.
     head: String,
     before: String,
-    text: Text,
+    text: SpecText,
     after: String,
 }
 
-impl Part {
+impl Excerpt {
     /// Extracts the item `name` and a neighbour, or the last two items if `name` is absent. `lines` maps item indices
     /// to line numbers.
-    fn of<T: Listed>(
+    fn extract<T: NamedItem>(
         text: &str,
         list: &[T],
         name: &str,
@@ -184,9 +184,9 @@ impl Part {
         let end = ends.nth(lines.len() - 1)?;
         Some(Self {
             before: text.get(..start)?.to_owned(),
-            text: Text {
+            text: SpecText {
                 text: format!("{head}{}", text.get(start..end)?),
-                left_out: first,
+                skipped_items: first,
                 is_json: false,
             },
             after: text.get(end..)?.to_owned(),
@@ -195,7 +195,7 @@ impl Part {
     }
 
     /// Returns the full text with the edited excerpt in place.
-    fn whole(self) -> String {
+    fn into_full_text(self) -> String {
         let lines = self.text.text.strip_prefix(self.head.as_str());
         let lines = lines.unwrap_or(&self.text.text).trim_end_matches('\n');
         format!("{}{lines}\n{}", self.before, self.after)
@@ -203,41 +203,41 @@ impl Part {
 }
 
 /// An item that is identified by name in a list of the spec.
-trait Listed: Serialize + DeserializeOwned + PartialEq {
+trait NamedItem: Serialize + DeserializeOwned + PartialEq {
     /// The list's key in the spec.
     const LIST: &'static str;
     /// The field of `SpecEdit` that names the item.
     const FIELD: &'static str;
     /// The command that changes an existing item.
-    const SET: &'static str;
+    const SET_COMMAND: &'static str;
 
     fn name(&self) -> &str;
 }
 
-impl Listed for Backend {
+impl NamedItem for Backend {
     const LIST: &'static str = "backends";
     const FIELD: &'static str = "backend";
-    const SET: &'static str = "hafleet backend set";
+    const SET_COMMAND: &'static str = "hafleet backend set";
 
     fn name(&self) -> &str {
         &self.name
     }
 }
 
-impl Listed for LoadBalancer {
+impl NamedItem for LoadBalancer {
     const LIST: &'static str = "load_balancers";
     const FIELD: &'static str = "load_balancer";
-    const SET: &'static str = "hafleet apply";
+    const SET_COMMAND: &'static str = "hafleet apply";
 
     fn name(&self) -> &str {
         &self.name
     }
 }
 
-impl Listed for Arc<Server> {
+impl NamedItem for Arc<Server> {
     const LIST: &'static str = "servers";
     const FIELD: &'static str = "server";
-    const SET: &'static str = "hafleet server set";
+    const SET_COMMAND: &'static str = "hafleet server set";
 
     fn name(&self) -> &str {
         &self.name
@@ -245,7 +245,7 @@ impl Listed for Arc<Server> {
 }
 
 /// Returns the index of the item `name`, or an error that suggests the most similar name.
-fn place<T: Listed>(list: &[T], name: &str) -> Result<usize, Failure> {
+fn index_of<T: NamedItem>(list: &[T], name: &str) -> Result<usize, Failure> {
     let index = list.iter().position(|item| item.name() == name);
     index.ok_or_else(|| {
         let closest = list.iter().max_by(|a, b| {
@@ -261,14 +261,14 @@ fn place<T: Listed>(list: &[T], name: &str) -> Result<usize, Failure> {
 }
 
 /// A parsed edit of one list item.
-struct Change<'a> {
+struct ItemEdit<'a> {
     action: Action,
     name: &'a str,
     fields: Fields,
 }
 
-impl<'a> Change<'a> {
-    fn read(edit: &v1::SpecEdit, name: &'a str) -> Result<Self, Failure> {
+impl<'a> ItemEdit<'a> {
+    fn parse(edit: &v1::SpecEdit, name: &'a str) -> Result<Self, Failure> {
         let fields = match edit.fields.as_str() {
             "" => Fields::new(),
             text => serde_json::from_str(text).map_err(|error| {
@@ -289,23 +289,23 @@ impl<'a> Change<'a> {
     }
 
     /// Returns `item` with the edit's fields merged in. A null value removes its field.
-    fn changed<T: Listed>(&self, item: &T) -> Result<T, Failure> {
-        let mut merged = written(item);
+    fn merged_with<T: NamedItem>(&self, item: &T) -> Result<T, Failure> {
+        let mut merged = to_fields(item);
         for (key, value) in &self.fields {
             match value.is_null() {
                 true => merged.remove(key),
                 false => merged.insert(key.clone(), value.clone()),
             };
         }
-        typed(merged)
+        from_fields(merged)
     }
 
     /// Applies the edit to `list` and to `text`, in which the list belongs to the mapping at `parent`.
-    fn make<T: Listed>(
+    fn apply<T: NamedItem>(
         self,
         list: &mut Vec<T>,
         parent: &Route<'_>,
-        text: &mut Text,
+        text: &mut SpecText,
     ) -> Result<(), Failure> {
         let position = list.iter().position(|item| item.name() == self.name);
         let existing = position.and_then(|index| Some((index, list.get(index)?)));
@@ -318,13 +318,13 @@ impl<'a> Change<'a> {
             (Action::Add | Action::Put, None) => {
                 let mut item = Fields::from_iter([("name".to_owned(), self.name.into())]);
                 item.extend(self.fields);
-                list.push(typed(item.clone())?);
+                list.push(from_fields(item.clone())?);
                 text.append(parent, T::LIST, &Value::Object(item), list.len() - 1)
             }
-            (Action::Add, Some((_, item))) => match self.changed(item)? {
+            (Action::Add, Some((_, item))) => match self.merged_with(item)? {
                 same if same == *item => Ok(()),
                 other => {
-                    let (name, command) = (self.name, T::SET);
+                    let (name, command) = (self.name, T::SET_COMMAND);
                     let differences = differences(item, &other);
                     let problem = format!(
                         "{name} already exists with different values: {differences}; use `{command}` to change them"
@@ -332,16 +332,16 @@ impl<'a> Change<'a> {
                     Err(Failure::invalid(T::FIELD, problem))
                 }
             },
-            (Action::Set, None) => place(list, self.name).map(drop),
+            (Action::Set, None) => index_of(list, self.name).map(drop),
             (Action::Set | Action::Put, Some((index, item))) => {
-                let changed = self.changed(item)?;
+                let changed = self.merged_with(item)?;
                 if *item == changed {
                     return Ok(());
                 }
                 if let Some(item) = list.get_mut(index) {
                     *item = changed;
                 }
-                let item = parent.with_keys([key(T::LIST), Component::Index(index - text.left_out)]);
+                let item = parent.with_keys([key(T::LIST), Component::Index(index - text.skipped_items)]);
                 let mut fields = self.fields.iter();
                 fields.try_for_each(|(key, value)| text.set(&item, key, value))
             }
@@ -350,12 +350,12 @@ impl<'a> Change<'a> {
 }
 
 /// Describes the fields in which `existing` differs from `requested`.
-fn differences<T: Listed>(existing: &T, requested: &T) -> String {
-    let (existing, requested) = (written(existing), written(requested));
+fn differences<T: NamedItem>(existing: &T, requested: &T) -> String {
+    let (existing, requested) = (to_fields(existing), to_fields(requested));
     let new = requested.keys().filter(|key| !existing.contains_key(*key));
     let keys = existing.keys().chain(new);
     let keys = keys.filter(|key| existing.get(*key) != requested.get(*key));
-    let value = |fields: &Fields, key: &str| fields.get(key).map_or("absent".to_owned(), flow);
+    let value = |fields: &Fields, key: &str| fields.get(key).map_or("absent".to_owned(), format_flow);
     let descriptions = keys.map(|key| {
         let (existing, requested) = (value(&existing, key), value(&requested, key));
         format!("`{key}` is {existing}, not {requested}")
@@ -364,7 +364,7 @@ fn differences<T: Listed>(existing: &T, requested: &T) -> String {
 }
 
 /// Serialises `item` to the fields that a spec would contain.
-fn written<T: Listed>(item: &T) -> Fields {
+fn to_fields<T: NamedItem>(item: &T) -> Fields {
     match serde_json::to_value(item) {
         Ok(Value::Object(fields)) => fields,
         _ => Fields::new(),
@@ -372,7 +372,7 @@ fn written<T: Listed>(item: &T) -> Fields {
 }
 
 /// Deserialises an item from `fields`.
-fn typed<T: Listed>(fields: Fields) -> Result<T, Failure> {
+fn from_fields<T: NamedItem>(fields: Fields) -> Result<T, Failure> {
     let item = serde_json::from_value(Value::Object(fields));
     item.map_err(|error| Failure::invalid("fields", error.to_string()))
 }
@@ -381,7 +381,7 @@ fn key(name: &'static str) -> Component<'static> {
     Component::Key(name.into())
 }
 
-fn too_special(reason: &str) -> Failure {
+fn unsupported_syntax(reason: &str) -> Failure {
     let problem = format!(
         "the spec's text cannot be edited in place ({reason}); edit the output of `hafleet spec get` \
          and run `hafleet apply`"

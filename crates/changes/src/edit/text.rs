@@ -6,7 +6,7 @@ use serde_json::Value;
 use yamlpatch::{Op, Patch, apply_yaml_patches};
 use yamlpath::{Component, Document, Route};
 
-use super::{Fields, Listed as _, too_special};
+use super::{Fields, NamedItem as _, unsupported_syntax};
 
 /// The maximum number of YAML values in a single-line flow collection.
 const MAX_VALUES: usize = 100_000;
@@ -15,25 +15,25 @@ const MAX_VALUES: usize = 100_000;
 const MAX_LINES: usize = 32_767;
 
 /// The text of a spec, or an excerpt of one of its lists.
-pub(super) struct Text {
+pub(super) struct SpecText {
     pub(super) text: String,
     /// The number of list items that precede the excerpt.
-    pub(super) left_out: usize,
+    pub(super) skipped_items: usize,
     /// Whether the text is JSON. JSON is serialised again as a whole, so patches are no-ops.
     pub(super) is_json: bool,
 }
 
-impl From<String> for Text {
+impl From<String> for SpecText {
     fn from(text: String) -> Self {
         Self {
             text,
-            left_out: 0,
+            skipped_items: 0,
             is_json: false,
         }
     }
 }
 
-impl Text {
+impl SpecText {
     fn document(&self) -> Result<Document, Failure> {
         let parsed_document = Document::new(self.text.as_str());
         parsed_document.map_err(|error| match self.text.lines().count() {
@@ -45,14 +45,14 @@ impl Text {
                      To shorten the spec, move long inline content to files with `hafleet file put`"
                 ),
             ),
-            _ => too_special(&error.to_string()),
+            _ => unsupported_syntax(&error.to_string()),
         })
     }
 
     fn patch(&mut self, route: Route<'_>, operation: Op<'_>) -> Result<(), Failure> {
         let patch = Patch { route, operation };
         let patched = apply_yaml_patches(&self.document()?, &[patch]);
-        let patched = patched.map_err(|error| too_special(&error.to_string()))?;
+        let patched = patched.map_err(|error| unsupported_syntax(&error.to_string()))?;
         patched.source().clone_into(&mut self.text);
         Ok(())
     }
@@ -74,7 +74,7 @@ impl Text {
         let is_top_level = parent.is_empty() && !self.text.trim_start().starts_with('{');
         if let (false, true, Value::Object(fields)) = (document.query_exists(&list), is_top_level, item) {
             // Create a top-level list in block style.
-            let fields = on_lines(fields, 4);
+            let fields = format_block(fields, 4);
             let before = self.text.trim_end();
             self.text = format!("{before}\n{name}:\n  - {fields}\n");
             return Ok(());
@@ -82,33 +82,33 @@ impl Text {
         if !document.query_exists(&list) {
             return self.set(parent, name, &Value::Array(vec![item.clone()]));
         }
-        let Some(last) = (item_count - self.left_out).checked_sub(1) else {
-            let value = yaml(&Value::Array(vec![item.clone()]))?;
+        let Some(last) = (item_count - self.skipped_items).checked_sub(1) else {
+            let value = to_yaml(&Value::Array(vec![item.clone()]))?;
             return self.patch(list, Op::Replace(value));
         };
-        if let Some(text) = after(&document, &list.with_key(last), item) {
+        if let Some(text) = insert_after(&document, &list.with_key(last), item) {
             self.text = text;
             return Ok(());
         }
-        let Some((start, end)) = on_one_line(&document, &list) else {
-            return Err(too_special("a flow-style list spans several lines"));
+        let Some((start, end)) = flow_span(&document, &list) else {
+            return Err(unsupported_syntax("a flow-style list spans several lines"));
         };
-        self.change_brackets((start, end), |items| items.push(item.clone()))
+        self.edit_flow_list((start, end), |items| items.push(item.clone()))
     }
 
     /// Applies `change` to the single-line flow-style list in the given byte range.
-    fn change_brackets(
+    fn edit_flow_list(
         &mut self,
         (start, end): (usize, usize),
         change: impl FnOnce(&mut Vec<Value>),
     ) -> Result<(), Failure> {
         let brackets = self.text.get(start..end).unwrap_or_default();
-        let Value::Array(mut items) = parsed(brackets)? else {
-            return Err(too_special("expected a list"));
+        let Value::Array(mut items) = parse_fragment(brackets)? else {
+            return Err(unsupported_syntax("expected a list"));
         };
         change(&mut items);
         self.text
-            .replace_range(start..end, &flow(&Value::Array(items)));
+            .replace_range(start..end, &format_flow(&Value::Array(items)));
         Ok(())
     }
 
@@ -127,14 +127,14 @@ impl Text {
         if is_last && name == LoadBalancer::LIST {
             return self.patch(list, Op::Remove);
         }
-        if let Some((start, end)) = on_one_line(&self.document()?, &list) {
-            let index = index - self.left_out;
-            return self.change_brackets((start, end), |items| drop(items.remove(index)));
+        if let Some((start, end)) = flow_span(&self.document()?, &list) {
+            let index = index - self.skipped_items;
+            return self.edit_flow_list((start, end), |items| drop(items.remove(index)));
         }
         if is_last {
-            return self.patch(list, Op::Replace(yaml(&Value::Array(Vec::new()))?));
+            return self.patch(list, Op::Replace(to_yaml(&Value::Array(Vec::new()))?));
         }
-        self.patch(list.with_key(index - self.left_out), Op::Remove)
+        self.patch(list.with_key(index - self.skipped_items), Op::Remove)
     }
 
     /// Sets the key `name` of the mapping at `item` to `value`, or removes the key if `value` is null.
@@ -148,17 +148,17 @@ impl Text {
             return Ok(());
         }
         let document = self.document()?;
-        if let Some((start, end)) = on_one_line(&document, item) {
+        if let Some((start, end)) = flow_span(&document, item) {
             let braces = self.text.get(start..end).unwrap_or_default();
-            let Value::Object(mut fields) = parsed(braces)? else {
-                return Err(too_special("expected a mapping"));
+            let Value::Object(mut fields) = parse_fragment(braces)? else {
+                return Err(unsupported_syntax("expected a mapping"));
             };
             match value.is_null() {
                 true => fields.shift_remove(name),
                 false => fields.insert(name.to_owned(), value.clone()),
             };
             self.text
-                .replace_range(start..end, &flow(&Value::Object(fields)));
+                .replace_range(start..end, &format_flow(&Value::Object(fields)));
             return Ok(());
         }
         let route = item.with_keys([Component::Key(name.to_owned().into())]);
@@ -167,30 +167,30 @@ impl Text {
             (false, true) => Ok(()),
             (true, true) => self.patch(route, Op::Remove),
             (true, false) if !value.is_object() && !value.is_array() => {
-                self.patch(route, Op::Replace(yaml(value)?))
+                self.patch(route, Op::Replace(to_yaml(value)?))
             }
             (true, false) => {
                 // Write the value in flow style after its key, even if it was in block style.
                 let feature = document.query_exact(&route).ok().flatten();
-                let feature = feature.ok_or_else(|| too_special("a key has no value"))?;
+                let feature = feature.ok_or_else(|| unsupported_syntax("a key has no value"))?;
                 let (start, end) = feature.location.byte_span;
                 let before = self.text.get(..start).unwrap_or_default();
                 let start = before.trim_end().len();
-                let value = format!(" {}", flow(value));
+                let value = format!(" {}", format_flow(value));
                 self.text.replace_range(start..end, &value);
                 Ok(())
             }
             (false, false) => {
                 // Add the key on a new line at the end of the mapping.
                 let feature = document.query_exact(item).ok().flatten();
-                let feature = feature.ok_or_else(|| too_special("a mapping is empty"))?;
+                let feature = feature.ok_or_else(|| unsupported_syntax("a mapping is empty"))?;
                 let (start, end) = feature.location.byte_span;
                 let source = document.source();
                 let before = source.get(..start).unwrap_or_default();
                 let prefix = before.rsplit('\n').next().unwrap_or_default();
                 let end = end_of_line(source, end);
                 let indent = " ".repeat(prefix.chars().count());
-                let line = format!("\n{indent}{name}: {}", flow(value));
+                let line = format!("\n{indent}{name}: {}", format_flow(value));
                 self.text.insert_str(end, &line);
                 Ok(())
             }
@@ -199,7 +199,7 @@ impl Text {
 }
 
 /// Returns the byte range of the value at `route` if it is a single-line flow collection.
-fn on_one_line(document: &Document, route: &Route<'_>) -> Option<(usize, usize)> {
+fn flow_span(document: &Document, route: &Route<'_>) -> Option<(usize, usize)> {
     let feature = document.query_exact(route).ok()??;
     let text = document.extract(&feature);
     let is_flow = text.starts_with(['{', '[']) && text.ends_with(['}', ']']);
@@ -208,7 +208,7 @@ fn on_one_line(document: &Document, route: &Route<'_>) -> Option<(usize, usize)>
 
 /// Returns the text with `item` inserted after the item at `route`, in the same style. Returns `None` unless the list
 /// is in block style.
-fn after(document: &Document, route: &Route<'_>, item: &Value) -> Option<String> {
+fn insert_after(document: &Document, route: &Route<'_>, item: &Value) -> Option<String> {
     let feature = document.query_exact(route).ok()??;
     let (start, end) = feature.location.byte_span;
     let source = document.source();
@@ -217,9 +217,9 @@ fn after(document: &Document, route: &Route<'_>, item: &Value) -> Option<String>
         return None;
     }
     let (before, after) = source.split_at(end_of_line(source, end));
-    let formatted = match (on_one_line(document, route), item) {
-        (None, Value::Object(fields)) => on_lines(fields, prefix.chars().count()),
-        _ => flow(item),
+    let formatted = match (flow_span(document, route), item) {
+        (None, Value::Object(fields)) => format_block(fields, prefix.chars().count()),
+        _ => format_flow(item),
     };
     Some(format!("{before}\n{prefix}{formatted}{after}"))
 }
@@ -232,28 +232,28 @@ fn end_of_line(source: &str, end: usize) -> usize {
 }
 
 /// Formats `fields` in block style, indenting all lines but the first by `indent` spaces.
-fn on_lines(fields: &Fields, indent: usize) -> String {
+fn format_block(fields: &Fields, indent: usize) -> String {
     let fields = fields.iter();
-    let fields = fields.map(|(key, value)| format!("{key}: {}", flow(value)));
+    let fields = fields.map(|(key, value)| format!("{key}: {}", format_flow(value)));
     let separator = format!("\n{}", " ".repeat(indent));
     fields.collect::<Vec<_>>().join(&separator)
 }
 
 /// Formats `value` in flow style on one line, quoting strings only where necessary.
-pub(super) fn flow(value: &Value) -> String {
+pub(super) fn format_flow(value: &Value) -> String {
     let is_plain = |c: char| c.is_ascii_alphanumeric() || "._/-".contains(c);
     match value {
         Value::Object(fields) => {
             let fields = fields.iter();
-            let fields = fields.map(|(key, value)| format!("{key}: {}", flow(value)));
+            let fields = fields.map(|(key, value)| format!("{key}: {}", format_flow(value)));
             format!("{{{}}}", fields.collect::<Vec<_>>().join(", "))
         }
         Value::Array(items) => {
-            let items: Vec<_> = items.iter().map(flow).collect();
+            let items: Vec<_> = items.iter().map(format_flow).collect();
             format!("[{}]", items.join(", "))
         }
         Value::String(text) if text.chars().all(is_plain) => {
-            let parsed_value = spec::read(text, 1);
+            let parsed_value = spec::parse_yaml(text, 1);
             match parsed_value.is_ok_and(|parsed_value| parsed_value == *value) {
                 true => text.clone(),
                 false => value.to_string(),
@@ -264,10 +264,10 @@ pub(super) fn flow(value: &Value) -> String {
 }
 
 /// Parses a YAML fragment without validating it as a spec.
-fn parsed(part: &str) -> Result<Value, Failure> {
-    spec::read(part, MAX_VALUES).map_err(|error| too_special(&error.to_string()))
+fn parse_fragment(part: &str) -> Result<Value, Failure> {
+    spec::parse_yaml(part, MAX_VALUES).map_err(|error| unsupported_syntax(&error.to_string()))
 }
 
-fn yaml(value: &Value) -> Result<yaml_serde::Value, Failure> {
+fn to_yaml(value: &Value) -> Result<yaml_serde::Value, Failure> {
     yaml_serde::to_value(value).map_err(|error| Failure::invalid("fields", error.to_string()))
 }

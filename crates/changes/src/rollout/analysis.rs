@@ -6,16 +6,16 @@ use std::time::Duration;
 use futures_util::future::join_all;
 use hafleet_cluster::Member;
 use hafleet_haproxy::elb;
-use hafleet_kit::occupy;
+use hafleet_kit::block_in_place;
 use hafleet_model::report::Capability;
 use hafleet_model::spec::LoadedSpec;
 use hafleet_model::{NodeId, Revision};
-use hafleet_query::Wanted;
-use hafleet_rollout::{Assessment, Baseline, Eligible, Scope, combine};
+use hafleet_query::PartRequest;
+use hafleet_rollout::{Assessment, Baseline, EligibleNode, Scope, combine};
 use hafleet_state::Peer;
 
 use super::Rollouts;
-use super::start::obstacle;
+use super::start::ineligibility;
 
 const BASELINE_TIMEOUT: Duration = Duration::from_secs(2);
 
@@ -45,31 +45,31 @@ impl Rollouts {
         if *node == self.fleet.node {
             return Some(self.statistics.baseline());
         }
-        let request = Wanted {
+        let request = PartRequest {
             baseline: true,
-            ..Wanted::default()
+            ..PartRequest::default()
         };
-        let part = Peer::to(&self.fleet.cluster, node)
+        let part = Peer::new(&self.fleet.cluster, node)
             .ok()?
             .part(&request, BASELINE_TIMEOUT);
         let part = tokio::time::timeout(BASELINE_TIMEOUT, part)
             .await
             .ok()?
             .ok()?;
-        Some(occupy(|| Baseline::from_json(&part.message.baseline)))
+        Some(block_in_place(|| Baseline::from_json(&part.message.baseline)))
     }
 
     /// Returns the load balancers that can be canaries for `spec`, with how much of the change their traffic covers.
-    pub(crate) async fn eligible(&self, spec: &str) -> Vec<Eligible> {
+    pub(crate) async fn eligible(&self, spec: &str) -> Vec<EligibleNode> {
         let view = self.fleet.view();
-        let members = view.members.iter().filter(|member| obstacle(member).is_none());
+        let members = view.members.iter().filter(|member| ineligibility(member).is_none());
         let nodes = members.clone().map(|member| member.report.id.clone()).collect();
         let baselines = self.baselines(&nodes).await;
         let coverage = self.scope_of(spec).coverage(&baselines);
-        let drained = self.fleet.overrides.holding().nodes;
+        let drained = self.fleet.overrides.unexpired().nodes;
         let eligible = members.map(|member| {
             let (report, id) = (&member.report, &member.report.id);
-            Eligible {
+            EligibleNode {
                 node: id.clone(),
                 version: report.data_plane.version.clone().unwrap_or_default(),
                 // A drained node's clients are about to leave.
@@ -77,7 +77,7 @@ impl Rollouts {
                     true => 0,
                     false => coverage.get(id).map_or(1, |coverage| coverage + 1),
                 },
-                is_spared: view.leadership.leader.as_ref() == Some(id),
+                is_deprioritized: view.leadership.leader.as_ref() == Some(id),
             }
         });
         eligible.collect()
@@ -106,5 +106,5 @@ impl Rollouts {
 
 /// Returns the proxies that the change from `before` to `after` affects.
 pub fn scope(before: &LoadedSpec, after: &LoadedSpec) -> Scope {
-    occupy(|| Scope::between(&elb::expanded(&before.spec), &elb::expanded(&after.spec)))
+    block_in_place(|| Scope::between(&elb::expanded(&before.spec), &elb::expanded(&after.spec)))
 }

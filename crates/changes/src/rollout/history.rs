@@ -1,25 +1,25 @@
 //! Lists rolled-back candidates from the history of the overrides.
 
 use hafleet_cluster::StoreError;
-use hafleet_model::rollout::TakenBack;
+use hafleet_model::rollout::RollbackRecord;
 use hafleet_model::{DocumentKind, Overrides};
 
 use super::Rollouts;
 
 /// The maximum number of overrides revisions that are searched.
-const LOOKED_AT: usize = 200;
+const MAX_REVISIONS: usize = 200;
 
 impl Rollouts {
     /// Returns up to `limit` rolled-back candidates, newest first.
-    pub(crate) fn rolled_back(&self, limit: usize) -> Result<Vec<TakenBack>, StoreError> {
+    pub(crate) fn rolled_back(&self, limit: usize) -> Result<Vec<RollbackRecord>, StoreError> {
         let kind = DocumentKind::Overrides;
-        let mut rollbacks: Vec<TakenBack> = Vec::new();
+        let mut rollbacks: Vec<RollbackRecord> = Vec::new();
         for header in self
             .fleet
             .cluster
             .history(kind)?
             .into_iter()
-            .take(LOOKED_AT)
+            .take(MAX_REVISIONS)
         {
             if rollbacks.len() >= limit {
                 break;

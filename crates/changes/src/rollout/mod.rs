@@ -1,4 +1,4 @@
-//! Canary rollouts. [`start`] starts a canary, [`waves`] advances, pauses and aborts it, and the leader's
+//! Canary rollouts. [`start`] starts a canary, [`wave_progress`] advances, pauses and aborts it, and the leader's
 //! [`controller`] decides when.
 
 pub(crate) mod analysis;
@@ -15,15 +15,15 @@ use std::time::Duration;
 
 use async_trait::async_trait;
 use hafleet_model::NodeId;
-use hafleet_query::{Part, Wanted};
+use hafleet_query::{Part, PartRequest};
 use hafleet_rollout::Baseline;
-use hafleet_state::{Fleet, NoPart};
+use hafleet_state::{Fleet, PartError};
 use tokio::sync::watch;
 
 use crate::commit::SpecWriter;
 use crate::rollout_store::RolloutStore;
 use crate::validate::Validator;
-use outcomes::Outcomes;
+use outcomes::RolloutOutcomes;
 use status::RolloutStatus;
 
 /// The statistics of the fleet's HAProxy processes.
@@ -33,9 +33,9 @@ pub trait NodeStatistics: Send + Sync {
     async fn query(
         &self,
         node: &NodeId,
-        request: &Wanted,
+        request: &PartRequest,
         timeout: Duration,
-    ) -> Result<Part, NoPart>;
+    ) -> Result<Part, PartError>;
 
     /// Returns the recent traffic of this node.
     fn baseline(&self) -> Baseline;
@@ -59,5 +59,5 @@ pub struct Rollouts {
     /// The wave that this node analyses as the leader.
     pub(crate) status: watch::Sender<Option<RolloutStatus>>,
     /// The outcomes of the rollouts that ended while this node was the leader.
-    pub outcomes: Outcomes,
+    pub outcomes: RolloutOutcomes,
 }

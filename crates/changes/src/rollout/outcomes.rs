@@ -9,21 +9,21 @@ use parking_lot::Mutex;
 
 /// Counters by outcome, shared between the rollout controller and the metrics exporters.
 #[derive(Debug, Clone, Default)]
-pub struct Outcomes(Arc<Mutex<BTreeMap<&'static str, u64>>>);
+pub struct RolloutOutcomes(Arc<Mutex<BTreeMap<&'static str, u64>>>);
 
-impl Outcomes {
+impl RolloutOutcomes {
     /// The outcomes, as metric label values.
     const ALL: [&str; 3] = ["promoted", "taken_back", "given_up"];
 
     /// Records the outcome of `rollout`, given the fleet's `spec` and `overrides` after it ended.
-    pub(crate) fn ended(&self, rollout: &Rollout, spec: Option<Digest>, overrides: &Overrides) {
+    pub(crate) fn record(&self, rollout: &Rollout, spec: Option<Digest>, overrides: &Overrides) {
         let last_rollback = overrides.tried.as_ref();
         let has_failed = last_rollback.is_some_and(|last_rollback| last_rollback.spec == rollout.given && last_rollback.does_harm);
         let promoted = overrides
             .promotion
             .as_ref()
             .map(|promotion| promotion.revision);
-        let is_promoted = spec.is_some_and(|spec| rollout.makes(spec))
+        let is_promoted = spec.is_some_and(|spec| rollout.has_candidate(spec))
             || promoted.is_some_and(|revision| rollout.promoted() == Some(revision));
         let outcome = match () {
             () if is_promoted => "promoted",
@@ -34,7 +34,7 @@ impl Outcomes {
     }
 
     /// Returns the count of each outcome.
-    pub fn counted(&self) -> [(&'static str, u64); 3] {
+    pub fn counts(&self) -> [(&'static str, u64); 3] {
         let counts = self.0.lock();
         Self::ALL.map(|outcome| (outcome, counts.get(outcome).copied().unwrap_or_default()))
     }

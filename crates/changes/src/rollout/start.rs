@@ -8,24 +8,24 @@ use hafleet_api::Failure;
 use hafleet_cluster::Member;
 use hafleet_dataplane::SpecOrigin;
 use hafleet_haproxy::elb;
-use hafleet_kit::{Stopwatch, occupy};
+use hafleet_kit::{Stopwatch, block_in_place};
 use hafleet_model::overrides::Provenance;
-use hafleet_model::rollout::{Change, Plan, Rollout};
-use hafleet_model::spec::Finding;
+use hafleet_model::rollout::{SpecPatch, RolloutPlan, Rollout};
+use hafleet_model::spec::Diagnostic;
 use hafleet_model::{Document, DocumentKind, NodeId, Revision};
 use hafleet_state::now_ms;
 
 use super::Rollouts;
-use crate::commit::endpoints::keep_serving;
-use crate::rollout_store::{ended, expect_spec};
+use crate::commit::endpoints::retain_static_servers;
+use crate::rollout_store::{canary_ended_message, expect_spec};
 
 /// The time that a candidate's new discovery sources have to respond before its canary starts.
-const HEARING: Duration = Duration::from_secs(10);
+const DISCOVERY_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// The parameters of a rollout that is about to start. A manual canary has no plan.
 pub(crate) struct NewRollout {
     pub(crate) nodes: BTreeSet<NodeId>,
-    pub(crate) plan: Option<Plan>,
+    pub(crate) plan: Option<RolloutPlan>,
     pub(crate) provenance: Provenance,
 }
 
@@ -34,13 +34,13 @@ impl Rollouts {
     /// `expected`, if given.
     ///
     /// Returns the rollout, the write of the overrides, and warnings for the caller.
-    pub(crate) async fn begin(
+    pub(crate) async fn start(
         &self,
         spec: &str,
         origin: SpecOrigin,
         expected: Option<Revision>,
         new_rollout: NewRollout,
-    ) -> Result<(Arc<Rollout>, Option<hafleet_cluster::Written>, Vec<Finding>), Failure> {
+    ) -> Result<(Arc<Rollout>, Option<hafleet_cluster::WriteReceipt>, Vec<Diagnostic>), Failure> {
         let base = self.fleet.specs.document().ok_or(Failure::NoSpec)?;
         let expected = expected.unwrap_or_else(|| base.revision());
         expect_spec(expected, &base)?;
@@ -61,16 +61,16 @@ impl Rollouts {
                     .caveats(&candidate.spec, &accepted.unwrap_or_default()),
             );
         }
-        let change = occupy(|| Change::between(base.body(), spec));
-        if change.size() > Change::MAX_BYTES {
-            let (bytes, max_bytes) = (change.size(), Change::MAX_BYTES);
+        let change = block_in_place(|| SpecPatch::between(base.body(), spec));
+        if change.size() > SpecPatch::MAX_BYTES {
+            let (bytes, max_bytes) = (change.size(), SpecPatch::MAX_BYTES);
             let problem = format!(
                 "{bytes} bytes differ from the fleet's spec, but a canary allows at most {max_bytes}; \
                  split the change into smaller parts"
             );
             return Err(Failure::invalid("spec", problem));
         }
-        keep_serving(&self.fleet, spec, &new_rollout.provenance.author).await;
+        retain_static_servers(&self.fleet, spec, &new_rollout.provenance.author).await;
         let before = self.fleet.rollout();
         let NewRollout {
             nodes,
@@ -86,7 +86,7 @@ impl Rollouts {
         };
         rollout.renew(now_ms());
         let rollout = Arc::new(rollout);
-        let undiscovered = self.unasked(&base, spec);
+        let undiscovered = self.undiscovered_backends(&base, spec);
         if !undiscovered.is_empty() {
             // Store the candidate without nodes first, so that its sources are polled before any node runs it.
             let nodes = BTreeSet::new();
@@ -95,20 +95,20 @@ impl Rollouts {
             self.writer
                 .store_candidate(&unassigned, &files, expected)
                 .await?;
-            self.hear_of(&undiscovered).await;
+            self.wait_for_endpoints(&undiscovered).await;
         }
         let written = self
             .writer
             .store_candidate(&rollout, &files, expected)
             .await?;
-        if let Some((before, _)) = before.filter(|(before, _)| !before.is_of(&rollout)) {
-            warnings.push(Finding::new("", ended(&before)));
+        if let Some((before, _)) = before.filter(|(before, _)| !before.has_same_candidate(&rollout)) {
+            warnings.push(Diagnostic::new("", canary_ended_message(&before)));
         }
         Ok((rollout, written, warnings))
     }
 
     /// Returns the nodes in `names` or, if there are none, the node with the most traffic for the change to `spec`.
-    pub(crate) async fn canaries(
+    pub(crate) async fn select_canaries(
         &self,
         names: &[String],
         spec: &str,
@@ -119,7 +119,7 @@ impl Rollouts {
                 let id: NodeId = hafleet_api::call::required("node_ids", name)?;
                 let member = view.member(&id);
                 let member = member.ok_or_else(|| Failure::UnknownNode(id.clone()))?;
-                match obstacle(member) {
+                match ineligibility(member) {
                     Some(failure) => Err(failure),
                     None => Ok(id),
                 }
@@ -135,7 +135,7 @@ impl Rollouts {
     }
 
     /// Returns the backends that have sources in `spec` but not in `base`, and that have no endpoints yet.
-    fn unasked(&self, base: &Document, spec: &str) -> Vec<String> {
+    fn undiscovered_backends(&self, base: &Document, spec: &str) -> Vec<String> {
         let specs = &self.fleet.specs;
         let (Ok(before), Ok(after)) = (specs.read(base), specs.read_text(spec)) else {
             return Vec::new();
@@ -148,26 +148,26 @@ impl Rollouts {
         let with_sources = after.backends.iter();
         let with_sources = with_sources.filter(|backend| !backend.sources.is_empty());
         let names = with_sources.map(|backend| &backend.name);
-        let names = names.filter(|name| !is_polled(name) && !self.has_found(name));
+        let names = names.filter(|name| !is_polled(name) && !self.has_endpoints(name));
         names.cloned().collect()
     }
 
-    fn has_found(&self, backend: &str) -> bool {
+    fn has_endpoints(&self, backend: &str) -> bool {
         let newest = self.fleet.endpoints.newest();
-        !newest.found.endpoints.of(backend).is_empty()
+        !newest.readable.endpoints.for_backend(backend).is_empty()
     }
 
     /// Waits until all `backends` have endpoints, for at most [`DISCOVERY_TIMEOUT`].
-    async fn hear_of(&self, backends: &[String]) {
+    async fn wait_for_endpoints(&self, backends: &[String]) {
         let mut endpoints = self.fleet.cluster.document(DocumentKind::Endpoints);
         let discovered = async {
-            while !backends.iter().all(|name| self.has_found(name)) {
+            while !backends.iter().all(|name| self.has_endpoints(name)) {
                 if endpoints.changed().await.is_err() {
                     return;
                 }
             }
         };
-        if tokio::time::timeout(HEARING, discovered).await.is_err() {
+        if tokio::time::timeout(DISCOVERY_TIMEOUT, discovered).await.is_err() {
             let backends = backends.join(", ");
             tracing::warn!(
                 backends,
@@ -178,7 +178,7 @@ impl Rollouts {
 }
 
 /// Returns the reason why `member` cannot be a canary, if any.
-pub(crate) fn obstacle(member: &Member) -> Option<Failure> {
+pub(crate) fn ineligibility(member: &Member) -> Option<Failure> {
     let report = &member.report;
     let id = &report.id;
     let invalid = |problem: String| Some(Failure::invalid("node_ids", problem));

@@ -5,14 +5,14 @@ use std::collections::BTreeSet;
 use hafleet_api::convert::{duration, timestamp};
 use hafleet_api::v1;
 use hafleet_cluster::{Member, View};
-use hafleet_model::rollout::{Rollout, TakenBack};
+use hafleet_model::rollout::{Rollout, RollbackRecord};
 use hafleet_model::{Digest, NodeId};
-use hafleet_rollout::{Assessment, Counts, Progress};
+use hafleet_rollout::{Assessment, Counts, CanaryProgress};
 
 /// Converts `rollout` to its API message, including the state of each canary.
 pub fn rollout_message(view: &View, rollout: &Rollout) -> v1::Rollout {
     let node = |id: &NodeId| {
-        let (state, error) = progress(view.member(id), rollout);
+        let (state, error) = node_state(view.member(id), rollout);
         v1::RolloutNode {
             node_id: id.to_string(),
             state: state.into(),
@@ -41,14 +41,14 @@ pub fn rollout_message(view: &View, rollout: &Rollout) -> v1::Rollout {
     }
 }
 
-fn progress(member: Option<&Member>, rollout: &Rollout) -> (v1::rollout_node::State, String) {
+fn node_state(member: Option<&Member>, rollout: &Rollout) -> (v1::rollout_node::State, String) {
     use v1::rollout_node::State;
     let Some(member) = member.filter(|member| member.liveness.is_live()) else {
         return (State::Silent, String::new());
     };
     let (local_config, canary) = (&member.report.own_configuration, member.report.tries);
     let error = local_config.as_ref().and_then(|local_config| local_config.error.clone());
-    match (canary.filter(|canary| rollout.makes(canary.spec)), error) {
+    match (canary.filter(|canary| rollout.has_candidate(canary.spec)), error) {
         (Some(_), Some(error)) => (State::Refused, error),
         (Some(canary), None) if canary.runs => (State::Running, String::new()),
         (None, _) if local_config.is_some() && canary.is_none() => (State::Apart, String::new()),
@@ -84,7 +84,7 @@ pub(crate) fn analysis_message(assessment: Assessment) -> v1::TrafficAnalysis {
     }
 }
 
-pub(crate) fn taken_back_message(rollback: TakenBack) -> v1::TakenBack {
+pub(crate) fn rollback_message(rollback: RollbackRecord) -> v1::TakenBack {
     v1::TakenBack {
         digest: rollback.spec.to_string(),
         node_ids: rollback.nodes.iter().map(ToString::to_string).collect(),
@@ -102,9 +102,9 @@ pub(crate) struct RolloutStatus {
     pub(crate) spec: Digest,
     /// All canaries, even while the wave is suspended.
     pub(crate) nodes: BTreeSet<NodeId>,
-    pub(crate) progress: Progress,
+    pub(crate) progress: CanaryProgress,
     /// The earliest start of the next wave in Unix milliseconds, if known.
     pub(crate) next_ms: Option<i64>,
     /// The reason why the next wave has not started. May be empty.
-    pub(crate) waits: String,
+    pub(crate) wait_reason: String,
 }

@@ -3,22 +3,22 @@
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
-use hafleet_api::call::{Intent, optional};
-use hafleet_api::gate::Note;
+use hafleet_api::call::{WriteIntent, optional};
+use hafleet_api::gate::AuditContext;
 use hafleet_api::{Failure, v1};
-use hafleet_cluster::{Expect, Written as Stored};
+use hafleet_cluster::{Expect, WriteReceipt as Stored};
 use hafleet_model::overrides::Provenance;
-use hafleet_model::rollout::{Plan, Rollout};
+use hafleet_model::rollout::{RolloutPlan, Rollout};
 use hafleet_model::spec::{Discovery, Publication, Then};
 use hafleet_model::{Digest, Document, Overrides, Spec};
-use hafleet_rollout::{Next, next};
-use hafleet_state::{Author, OverridesUpdate, Written, now_ms};
+use hafleet_rollout::{NextWave, next_wave};
+use hafleet_state::{Author, OverridesUpdate, WriteResult, now_ms};
 
 use super::Rollouts;
 use super::start::NewRollout;
 use super::status::rollout_message;
-use crate::commit::Cause;
-use crate::rollout_store::{Ending, node_names};
+use crate::commit::CommitCause;
+use crate::rollout_store::{RolloutEnding, node_names};
 
 /// The options of `ApplySpec` that concern rollouts. The request's fields of the same names document them.
 #[derive(Default)]
@@ -43,7 +43,7 @@ pub(crate) enum Delivery {
     /// The caller commits the spec for all load balancers at once.
     Direct,
     /// The fleet has only one load balancer. The caller commits the spec, and the leader then analyses it under this plan.
-    Guarded(Box<Plan>),
+    WithoutCanary(Box<RolloutPlan>),
     /// The spec is already the fleet's spec, so the caller aborts this rollout, which would replace it.
     Aborts(Arc<Rollout>),
     /// The caller starts this rollout, based on the current spec.
@@ -57,15 +57,15 @@ impl Rollouts {
     pub(crate) async fn delivery(
         &self,
         spec: &str,
-        intent: &Intent,
+        intent: &WriteIntent,
         options: ApplyOptions,
     ) -> Result<Delivery, Failure> {
-        self.fleet.expect_leader()?;
+        self.fleet.require_leader()?;
         let Some(current) = self.fleet.specs.document().filter(|_| !options.now) else {
             return Ok(Delivery::Direct);
         };
         let digest = Digest::of(spec.as_bytes());
-        let in_progress = self.in_waves(&current);
+        let in_progress = self.active_rollout(&current);
         if current.body() == spec {
             let canary = in_progress.filter(|rollout| rollout.promoted().is_none());
             return Ok(canary.map_or(Delivery::Direct, Delivery::Aborts));
@@ -74,10 +74,10 @@ impl Rollouts {
             Some(rollout) if rollout.given == digest && options.can_follow => {
                 return Ok(Delivery::InProgress(current, rollout));
             }
-            Some(rollout) if !options.replace => return Err(under_way_already(&rollout)),
+            Some(rollout) if !options.replace => return Err(in_progress_error(&rollout)),
             _ => {}
         }
-        let Some(mut plan) = self.plan_of(&current, spec, options.accept) else {
+        let Some(mut plan) = self.rollout_plan(&current, spec, options.accept) else {
             return Ok(Delivery::Direct);
         };
         if options.require_pass {
@@ -88,22 +88,22 @@ impl Rollouts {
             // Another rollout may have started while the baselines were fetched.
             self.expect_no_waves()?;
         }
-        let Next::Wave(wave, nodes) = next(&plan.rules.waves, 0, &BTreeSet::new(), &eligible)
+        let NextWave::Wave(wave, nodes) = next_wave(&plan.rules.waves, 0, &BTreeSet::new(), &eligible)
         else {
-            return Ok(Delivery::Guarded(plan.into()));
+            return Ok(Delivery::WithoutCanary(plan.into()));
         };
         if !options.can_follow {
-            return Err(Failure::CannotFollow);
+            return Err(Failure::ClientLacksRollouts);
         }
         let rollback = self.fleet.overrides.newest().value.tried.clone();
         let rejected = rollback.filter(|rollback| rollback.does_harm || rollback.is_aborted);
         if let Some(rollback) = rejected.filter(|rollback| rollback.spec == digest && !options.again) {
-            return Err(Failure::TakenBack(rollback.reason));
+            return Err(Failure::PreviouslyRolledBack(rollback.reason));
         }
 
         let new_rollout = NewRollout {
             nodes,
-            plan: Some(Plan { wave, ..plan }),
+            plan: Some(RolloutPlan { wave, ..plan }),
             provenance: Provenance {
                 author: intent.author.clone(),
                 comment: intent.comment.clone(),
@@ -116,11 +116,11 @@ impl Rollouts {
 
     /// Returns the automatic rollout that is based on `current`, or that was promoted to `current` and is in its last
     /// wave.
-    fn in_waves(&self, current: &Document) -> Option<Arc<Rollout>> {
-        let revision_id = current.stamp();
-        let rollout = self.fleet.overrides.holding().rollout?;
-        let is_based_on_current = rollout.change_of(revision_id.digest).is_some();
-        let is_active = rollout.plan.is_some() && (is_based_on_current || rollout.has_become(revision_id));
+    fn active_rollout(&self, current: &Document) -> Option<Arc<Rollout>> {
+        let revision_id = current.revision_id();
+        let rollout = self.fleet.overrides.unexpired().rollout?;
+        let is_based_on_current = rollout.patch_for(revision_id.digest).is_some();
+        let is_active = rollout.plan.is_some() && (is_based_on_current || rollout.is_promoted_to(revision_id));
         // A single load balancer accepts the next spec at once.
         (is_active && !rollout.skipped_canary()).then_some(rollout)
     }
@@ -128,16 +128,16 @@ impl Rollouts {
     /// Fails if an automatic rollout is in progress.
     pub(crate) fn expect_no_waves(&self) -> Result<(), Failure> {
         let current = self.fleet.specs.document();
-        match current.and_then(|current| self.in_waves(&current)) {
-            Some(rollout) => Err(under_way_already(&rollout)),
+        match current.and_then(|current| self.active_rollout(&current)) {
+            Some(rollout) => Err(in_progress_error(&rollout)),
             None => Ok(()),
         }
     }
 
     /// Returns the waves in which `spec` would be rolled out. The list is empty if `spec` needs no rollout.
-    pub(crate) fn waves_of(&self, spec: &str) -> Vec<String> {
+    pub(crate) fn planned_waves(&self, spec: &str) -> Vec<String> {
         let current = self.fleet.specs.document();
-        let plan = current.and_then(|current| self.plan_of(&current, spec, BTreeSet::new()));
+        let plan = current.and_then(|current| self.rollout_plan(&current, spec, BTreeSet::new()));
         let waves = plan.map(|plan| plan.rules.waves).unwrap_or_default();
         waves.iter().map(ToString::to_string).collect()
     }
@@ -146,15 +146,15 @@ impl Rollouts {
     /// over those of `spec`.
     ///
     /// Returns `None` if neither spec has rules, or if the change does not affect clients.
-    fn plan_of(&self, current: &Document, spec: &str, accept: BTreeSet<String>) -> Option<Plan> {
+    fn rollout_plan(&self, current: &Document, spec: &str, accept: BTreeSet<String>) -> Option<RolloutPlan> {
         let specs = &self.fleet.specs;
         let (before, after) = (specs.read(current).ok()?, specs.read_text(spec).ok()?);
         let rules = (before.spec.rollout.as_ref()).or(after.spec.rollout.as_ref())?;
-        let affects_clients = served(&before.spec) != served(&after.spec);
-        affects_clients.then(|| Plan {
+        let affects_clients = client_facing(&before.spec) != client_facing(&after.spec);
+        affects_clients.then(|| RolloutPlan {
             accept,
             known: self.problems.critical(),
-            ..Plan::new(rules.clone())
+            ..RolloutPlan::new(rules.clone())
         })
     }
 
@@ -163,8 +163,8 @@ impl Rollouts {
         &self,
         rollout: &Rollout,
         target: Advance,
-        intent: Intent,
-    ) -> Result<Option<Written>, Failure> {
+        intent: WriteIntent,
+    ) -> Result<Option<WriteResult>, Failure> {
         let plan = rollout.plan.as_ref().filter(|_| target == Advance::NextWave);
         let eligible = match plan.and(self.fleet.rollout()) {
             Some((_, spec)) => self.eligible(&spec).await,
@@ -173,13 +173,13 @@ impl Rollouts {
         let next_step = plan.map(|plan| {
             // A rollout without nodes has not started its current wave, or must restart it.
             let from = plan.wave + usize::from(!rollout.nodes.is_empty());
-            next(&plan.rules.waves, from, &rollout.nodes, &eligible)
+            next_wave(&plan.rules.waves, from, &rollout.nodes, &eligible)
         });
-        if next_step == Some(Next::All) && rollout.nodes.is_empty() {
+        if next_step == Some(NextWave::All) && rollout.nodes.is_empty() {
             // No canary has run the candidate, so it must not be promoted.
             return Err(Failure::NoRollout);
         }
-        let Some(Next::Wave(wave, nodes)) = next_step else {
+        let Some(NextWave::Wave(wave, nodes)) = next_step else {
             return self.writer.promote(rollout, intent).await.map(Some);
         };
         let comment = format!("wave {} of a rollout", wave + 1);
@@ -189,9 +189,9 @@ impl Rollouts {
                 (plan.wave, plan.paused, plan.conclusion) = (wave, None, None);
             }
         };
-        let verify = |stored: &Rollout| same_wave(stored, rollout);
+        let verify = |stored: &Rollout| expect_same_wave(stored, rollout);
         self.store
-            .change_rollout(&intent.author, &comment, verify, change)
+            .update_rollout(&intent.author, &comment, verify, change)
             .await?;
         Ok(None)
     }
@@ -208,13 +208,13 @@ impl Rollouts {
         let parent = self.fleet.revision(Some(revision))?.header().parent;
         let parent = parent.ok_or(Failure::UnknownRevision(revision))?;
         let earlier = self.fleet.revision(Some(parent.revision))?;
-        self.fleet.specs.offer(earlier.texts());
+        self.fleet.specs.register_files(earlier.attachments());
         let comment = format!("roll back {revision}: {reason}");
-        let intent = Intent::new(author.to_owned(), comment, false);
+        let intent = WriteIntent::new(author.to_owned(), comment, false);
         let expect = Expect::Revision(revision);
         let written = self
             .writer
-            .commit_stored(earlier.body(), Cause::Revert, expect, intent);
+            .commit_stored(earlier.body(), CommitCause::Revert, expect, intent);
         written.await.map(drop)
     }
 
@@ -225,15 +225,15 @@ impl Rollouts {
         comment: &str,
         expected_digest: &str,
         paused: Option<&str>,
-        audit: &Note,
-    ) -> Result<Written, Failure> {
-        self.fleet.expect_leader()?;
+        audit: &AuditContext,
+    ) -> Result<WriteResult, Failure> {
+        self.fleet.require_leader()?;
         let spec = self.fleet.specs.document().ok_or(Failure::NoSpec)?;
         let verify = |rollout: &Rollout| {
-            let change = rollout.change_of(spec.stamp().digest);
+            let change = rollout.patch_for(spec.revision_id().digest);
             change.ok_or(Failure::NoRollout)?;
             expect_digest(rollout, expected_digest)?;
-            audit.about(node_names(&rollout.nodes));
+            audit.set_subject(node_names(&rollout.nodes));
             rollout.plan.as_ref().map(drop).ok_or(Failure::NoWaves)
         };
         let change = |rollout: &mut Rollout| {
@@ -241,7 +241,7 @@ impl Rollouts {
                 plan.paused = paused.map(ToOwned::to_owned);
             }
         };
-        let written = self.store.change_rollout(author, comment, verify, change);
+        let written = self.store.update_rollout(author, comment, verify, change);
         Ok(written.await?.into())
     }
 
@@ -251,13 +251,13 @@ impl Rollouts {
         author: Author<'_>,
         reason: String,
         expected_digest: &str,
-        audit: &Note,
-    ) -> Result<Written, Failure> {
-        if let Some(rollout) = self.fleet.promoted() {
+        audit: &AuditContext,
+    ) -> Result<WriteResult, Failure> {
+        if let Some(rollout) = self.fleet.promoted_rollout() {
             expect_digest(&rollout, expected_digest)?;
-            audit.about("the last wave");
+            audit.set_subject("the last wave");
             self.revert(&rollout, author.name, &reason).await?;
-            let ending = Ending::Aborted(reason);
+            let ending = RolloutEnding::Aborted(reason);
             let written = self
                 .store
                 .record_ending(&rollout, author.name, &ending)
@@ -267,11 +267,11 @@ impl Rollouts {
         let rewrite = |stored: &Overrides| -> Result<Option<OverridesUpdate>, Failure> {
             let mut overrides = stored.clone();
             let newest = self.fleet.specs.document().ok_or(Failure::NoSpec)?;
-            let rollout = stored.rollout_beside(newest.stamp().digest);
+            let rollout = stored.rollout_for(newest.revision_id().digest);
             let rollout = rollout.ok_or(Failure::NoRollout)?;
             expect_digest(rollout, expected_digest)?;
-            audit.about(node_names(&rollout.nodes));
-            overrides.take_back(reason.clone(), now_ms());
+            audit.set_subject(node_names(&rollout.nodes));
+            overrides.roll_back(reason.clone(), now_ms());
             if let Some(rollback) = &mut overrides.tried {
                 rollback.is_aborted = true;
             }
@@ -290,7 +290,7 @@ impl Rollouts {
         rollout: &Rollout,
         written: Option<Stored>,
     ) -> v1::WriteSpecResponse {
-        let written = written.map(|written| v1::WriteSpecResponse::from(Written::from(written)));
+        let written = written.map(|written| v1::WriteSpecResponse::from(WriteResult::from(written)));
         let view = self.fleet.view();
         v1::WriteSpecResponse {
             revision: Some(current.header().clone().into()),
@@ -302,11 +302,11 @@ impl Rollouts {
 }
 
 /// Returns the error that rejects another spec while `rollout` is in progress.
-fn under_way_already(rollout: &Rollout) -> Failure {
+fn in_progress_error(rollout: &Rollout) -> Failure {
     let plan = rollout.plan.as_ref();
     let waves = plan.map_or(0, |plan| plan.rules.waves.len());
     let wave = plan.filter(|plan| plan.promoted.is_none());
-    Failure::RolloutUnderWay {
+    Failure::RolloutInProgress {
         author: rollout.provenance.author.clone(),
         wave: wave.map_or(waves, |plan| plan.wave + 1),
         waves,
@@ -314,7 +314,7 @@ fn under_way_already(rollout: &Rollout) -> Failure {
 }
 
 /// Returns the parts of `spec` that affect clients through HAProxy. The other parts configure the fleet as a whole.
-fn served(spec: &Spec) -> Spec {
+fn client_facing(spec: &Spec) -> Spec {
     Spec {
         rollout: None,
         dns: Publication::default(),
@@ -324,9 +324,9 @@ fn served(spec: &Spec) -> Spec {
 }
 
 /// Fails if a concurrent call has advanced or replaced the `expected` rollout.
-fn same_wave(stored: &Rollout, expected: &Rollout) -> Result<(), Failure> {
+fn expect_same_wave(stored: &Rollout, expected: &Rollout) -> Result<(), Failure> {
     let wave = |rollout: &Rollout| rollout.plan.as_ref().map(|plan| plan.wave);
-    match stored.is_of(expected) && wave(stored) == wave(expected) {
+    match stored.has_same_candidate(expected) && wave(stored) == wave(expected) {
         true => Ok(()),
         false => Err(Failure::NoRollout),
     }

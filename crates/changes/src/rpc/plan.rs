@@ -5,13 +5,13 @@ use std::net::IpAddr;
 use std::time::Duration;
 
 use futures_util::future::join_all;
-use hafleet_api::call::{Answer, caller};
+use hafleet_api::call::{RpcResult, caller};
 use hafleet_api::{access, v1};
 use hafleet_dataplane::{RenderedSpec, SpecOrigin};
-use hafleet_kit::occupy;
-use hafleet_model::report::Change;
+use hafleet_kit::block_in_place;
+use hafleet_model::report::ApplyMethod;
 use hafleet_model::secrets::CertificateName;
-use hafleet_model::spec::{AcmeDirectory, Challenge, Standing};
+use hafleet_model::spec::{AcmeDirectory, Challenge, SpecPermission};
 use hafleet_state::Peer;
 use tonic::{Request, Response};
 
@@ -19,16 +19,16 @@ use crate::apply::Changes;
 use crate::validate::undo::check_undo;
 
 /// The timeout for resolving a certificate's domain name.
-const LOOK_UP: Duration = Duration::from_secs(2);
+const DNS_LOOKUP_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Handles `PlanSpec`.
 pub async fn plan(
     changes: &Changes,
     request: Request<v1::PlanSpecRequest>,
-) -> Answer<v1::PlanSpecResponse> {
+) -> RpcResult<v1::PlanSpecResponse> {
     let caller = caller(&request)?;
-    let permit = changes.permits.for_check(caller).await?;
-    let permission = access::standing(caller);
+    let permit = changes.permits.acquire_for_validation(caller).await?;
+    let permission = access::spec_permission(caller);
     let (origin, author) = (
         SpecOrigin::Proposed(permission),
         caller.identity.principal.to_string(),
@@ -41,21 +41,21 @@ pub async fn plan(
     let resolved = changes
         .validator
         .files
-        .proposal(&spec, files, permit.as_ref())
+        .resolve_proposal(&spec, files, permit.as_ref())
         .await?;
     let spec = resolved.text.as_str();
     let mut candidate = changes.local.renderer.read(spec, origin)?;
     // A request for one node's plan is part of a fan-out, whose coordinator runs the tests.
-    candidate.is_tested = !this_node_only;
+    candidate.enforces_tests = !this_node_only;
     if !this_node_only {
         candidate.check_features(changes.validator.features)?;
     }
     let mut warnings = changes
         .validator
-        .ask_haproxy(&candidate, spec)
+        .check_with_haproxy(&candidate, spec)
         .await?
         .warnings;
-    let waves = changes.rollouts.waves_of(spec);
+    let waves = changes.rollouts.planned_waves(spec);
     if !waves.is_empty() {
         warnings.extend(changes.validator.caveats(&candidate.spec, &BTreeSet::new()));
     }
@@ -66,21 +66,21 @@ pub async fn plan(
     let base_revision = base.as_ref().map(|base| base.revision().to_string());
     let name = base_revision.as_deref().unwrap_or("nothing");
     let text = base.as_ref().map_or("", |base| base.body());
-    let diff = occupy(|| {
+    let diff = block_in_place(|| {
         changes
             .validator
             .files
-            .difference((name, text), ("this spec", spec))
+            .diff((name, text), ("this spec", spec))
     });
-    let orders = changes.orders_of(&candidate, permission).await;
+    let orders = changes.certificate_orders(&candidate, permission).await;
     let mut nodes = Vec::new();
     if !changes.local.renderer.is_witness {
-        nodes.push(changes.plan_here(&candidate).await);
+        nodes.push(changes.plan_locally(&candidate).await);
     }
     // Peers acquire their own permits. Holding this permit while waiting for them could deadlock.
     drop(permit);
     if !this_node_only {
-        let peers = changes.fleet.others_with_haproxy().into_iter();
+        let peers = changes.fleet.live_peers_with_haproxy().into_iter();
         let files = changes.validator.files.new_files(spec);
         let peers = peers.map(|node| Peer::plan(&changes.fleet.cluster, node, spec, &files));
         nodes.extend(join_all(peers).await);
@@ -98,20 +98,20 @@ pub async fn plan(
 
 impl Changes {
     /// Returns the steps that this node would take to run `candidate`, or the error that prevents planning.
-    async fn plan_here(&self, candidate: &RenderedSpec) -> v1::NodePlan {
+    async fn plan_locally(&self, candidate: &RenderedSpec) -> v1::NodePlan {
         let node_id = self.fleet.node.to_string();
-        if let Some(local_config) = self.local.local_config.newest() {
+        if let Some(local_config) = self.local.local_config.current() {
             return v1::NodePlan {
                 node_id,
-                change: Change::Nothing.as_str().to_owned(),
-                reason: local_config.words(),
+                change: ApplyMethod::Nothing.as_str().to_owned(),
+                reason: local_config.describe(),
                 ..v1::NodePlan::default()
             };
         }
         let newest = self.local.renderer.current();
         let conflicts = self
             .validator
-            .taken_here(candidate, newest.as_ref())
+            .local_port_conflicts(candidate, newest.as_ref())
             .into_iter();
         let taken_ports = conflicts.map(Into::into).collect();
         match candidate.plan(&self.local.renderer.inspector).await {
@@ -134,8 +134,8 @@ impl Changes {
 
     /// Describes the certificates that the fleet would order for `candidate`. Names are resolved only if the caller may
     /// apply the spec.
-    async fn orders_of(&self, candidate: &RenderedSpec, permission: Standing) -> Vec<String> {
-        let secrets = self.fleet.secrets.open().unwrap_or_default();
+    async fn certificate_orders(&self, candidate: &RenderedSpec, permission: SpecPermission) -> Vec<String> {
+        let secrets = self.fleet.secrets.decrypt_newest().unwrap_or_default();
         let mut descriptions = Vec::new();
         for order in &candidate.spec.certificates {
             let name = CertificateName::new(order.name()).ok();
@@ -145,8 +145,8 @@ impl Changes {
             let ca = order.issuers.first().map_or("", AcmeDirectory::name);
             let names = order.names.join(", ");
             let mut description = format!("{} from {ca}, for {names}", order.name());
-            if permission == Standing::MayApply && order.challenge() == Challenge::Http {
-                let lookups = order.names.iter().map(|name| self.astray(name));
+            if permission == SpecPermission::Apply && order.challenge() == Challenge::Http {
+                let lookups = order.names.iter().map(|name| self.dns_warning(name));
                 for warning in join_all(lookups).await.into_iter().flatten() {
                     description = format!("{description}; {warning}");
                 }
@@ -157,8 +157,8 @@ impl Changes {
     }
 
     /// Returns a warning if `name` does not resolve, or resolves to an address that no node reports.
-    async fn astray(&self, name: &str) -> Option<String> {
-        let lookup = tokio::time::timeout(LOOK_UP, tokio::net::lookup_host((name, 80)));
+    async fn dns_warning(&self, name: &str) -> Option<String> {
+        let lookup = tokio::time::timeout(DNS_LOOKUP_TIMEOUT, tokio::net::lookup_host((name, 80)));
         let resolved: Vec<_> = match lookup.await.ok()? {
             Ok(addresses) => addresses.map(|socket| socket.ip()).collect(),
             Err(_) => return Some(format!("{name} does not resolve yet")),

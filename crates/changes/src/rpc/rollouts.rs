@@ -3,12 +3,12 @@
 
 use std::time::Duration;
 
-use hafleet_api::call::{Answer, Intent, optional, received};
+use hafleet_api::call::{RpcResult, WriteIntent, optional, received};
 use hafleet_api::convert::timestamp;
-use hafleet_api::overrides::lasting;
+use hafleet_api::overrides::parse_duration;
 use hafleet_api::{Failure, v1};
 use hafleet_dataplane::SpecOrigin;
-use hafleet_kit::occupy;
+use hafleet_kit::block_in_place;
 use hafleet_model::overrides::Provenance;
 use hafleet_model::rollout::Rollout;
 use hafleet_state::{Author, now_ms};
@@ -16,28 +16,28 @@ use tonic::{Request, Response};
 
 use crate::rollout::Rollouts;
 use crate::rollout::start::NewRollout;
-use crate::rollout::status::{analysis_message, comparison, rollout_message, taken_back_message};
+use crate::rollout::status::{analysis_message, comparison, rollout_message, rollback_message};
 use crate::rollout::waves::{Advance, expect_digest};
 use crate::rollout_store::node_names;
 
 /// The default lifetime of a manual canary.
-const LASTING: Duration = Duration::from_secs(3_600);
+const DEFAULT_CANARY_DURATION: Duration = Duration::from_secs(3_600);
 
 pub async fn start(
     rollouts: &Rollouts,
     request: Request<v1::StartRolloutRequest>,
-) -> Answer<v1::StartRolloutResponse> {
+) -> RpcResult<v1::StartRolloutResponse> {
     let (audit, author, request) = received(request)?;
-    rollouts.fleet.expect_leader()?;
+    rollouts.fleet.require_leader()?;
     rollouts.expect_no_waves()?;
-    let duration = lasting(request.lasting)?.unwrap_or(LASTING);
+    let duration = parse_duration(request.lasting)?.unwrap_or(DEFAULT_CANARY_DURATION);
     let resolved = rollouts
         .validator
         .files
-        .proposal(&request.spec, request.files, None)
+        .resolve_proposal(&request.spec, request.files, None)
         .await?;
-    let nodes = rollouts.canaries(&request.node_ids, &resolved.text).await?;
-    audit.about(node_names(&nodes));
+    let nodes = rollouts.select_canaries(&request.node_ids, &resolved.text).await?;
+    audit.set_subject(node_names(&nodes));
     let expected = optional("expected_revision", &request.expected_revision)?;
     let since_ms = now_ms();
     let duration_ms = i64::try_from(duration.as_millis()).unwrap_or(i64::MAX);
@@ -52,8 +52,8 @@ pub async fn start(
         },
     };
     let origin = SpecOrigin::to_apply(request.without_tests);
-    let (rollout, written, warnings) = rollouts.begin(&resolved.text, origin, expected, new_rollout).await?;
-    audit.made(written.map(|written| written.header.stamp.revision));
+    let (rollout, written, warnings) = rollouts.start(&resolved.text, origin, expected, new_rollout).await?;
+    audit.set_revision(written.map(|written| written.header.stamp.revision));
     Ok(Response::new(v1::StartRolloutResponse {
         rollout: Some(rollout_message(&rollouts.fleet.view(), &rollout)),
         warnings: warnings.into_iter().map(Into::into).collect(),
@@ -63,16 +63,16 @@ pub async fn start(
 pub async fn get(
     rollouts: &Rollouts,
     request: Request<v1::GetRolloutRequest>,
-) -> Answer<v1::GetRolloutResponse> {
+) -> RpcResult<v1::GetRolloutResponse> {
     let request = request.into_inner();
     // Read the rollout first. If it ends between the two reads, the response contains both the rollout and its outcome,
     // rather than neither.
-    let (current, promoted) = (rollouts.fleet.rollout(), rollouts.fleet.promoted());
+    let (current, promoted) = (rollouts.fleet.rollout(), rollouts.fleet.promoted_rollout());
     let stored = rollouts.fleet.overrides.newest();
     let assess = |revision, accept| analysis_message(rollouts.assess_revision(revision, &accept));
     let requested = optional("revision", &request.revision)?;
     let mut response = v1::GetRolloutResponse {
-        taken_back: stored.value.tried.clone().map(taken_back_message),
+        taken_back: stored.value.tried.clone().map(rollback_message),
         promotion: stored.value.promotion.clone().map(Into::into),
         analysis: requested.map(|revision| assess(revision, request.accept.into_iter().collect())),
         ..v1::GetRolloutResponse::default()
@@ -94,11 +94,11 @@ pub async fn get(
         false => {
             let base = rollouts.fleet.revision(None)?;
             let name = base.revision().to_string();
-            occupy(|| {
+            block_in_place(|| {
                 rollouts
                     .validator
                     .files
-                    .difference((&name, base.body()), ("this spec", &text))
+                    .diff((&name, base.body()), ("this spec", &text))
             })
         }
     };
@@ -106,7 +106,7 @@ pub async fn get(
     if let Some(status) = &status {
         rollout.next = status.next_ms.map(timestamp);
         if !rollout.paused {
-            rollout.waits.clone_from(&status.waits);
+            rollout.waits.clone_from(&status.wait_reason);
         }
         let wave = || analysis_message(status.progress.assessment.clone());
         response.analysis.get_or_insert_with(wave);
@@ -122,24 +122,24 @@ pub async fn get(
 pub async fn promote(
     rollouts: &Rollouts,
     request: Request<v1::PromoteRolloutRequest>,
-) -> Answer<v1::WriteSpecResponse> {
+) -> RpcResult<v1::WriteSpecResponse> {
     let (audit, author, request) = received(request)?;
-    rollouts.fleet.expect_leader()?;
+    rollouts.fleet.require_leader()?;
     let base = rollouts.fleet.specs.document().ok_or(Failure::NoSpec)?;
     let (rollout, _) = rollouts.fleet.rollout().ok_or(Failure::NoRollout)?;
     expect_digest(&rollout, &request.expected_digest)?;
     let names = node_names(&rollout.nodes);
-    audit.about(names.as_str());
+    audit.set_subject(names.as_str());
     let comment = [request.comment, rollout.provenance.comment.clone()];
     let comment = comment.into_iter().find(|text| !text.is_empty());
     let comment = comment.unwrap_or_else(|| format!("promote the canary on {names}"));
-    let intent = Intent::new(author, comment, false);
+    let intent = WriteIntent::new(author, comment, false);
     let target = match request.all {
         true => Advance::AllNodes,
         false => Advance::NextWave,
     };
     if let Some(written) = rollouts.advance(&rollout, target, intent).await? {
-        return Ok(written.answer(&audit));
+        return Ok(written.into_response(&audit));
     }
     let rollout = rollouts.fleet.rollout().ok_or(Failure::NoRollout)?.0;
     Ok(Response::new(
@@ -150,7 +150,7 @@ pub async fn promote(
 pub async fn pause(
     rollouts: &Rollouts,
     request: Request<v1::PauseRolloutRequest>,
-) -> Answer<v1::WriteOverrideResponse> {
+) -> RpcResult<v1::WriteOverrideResponse> {
     let (audit, author, request) = received(request)?;
     let reason = match request.comment.as_str() {
         "" => format!("{author} paused it"),
@@ -158,13 +158,13 @@ pub async fn pause(
     };
     let expected = &request.expected_digest;
     let written = rollouts.set_paused(&author, &reason, expected, Some(&reason), &audit);
-    Ok(written.await?.answer(&audit))
+    Ok(written.await?.into_response(&audit))
 }
 
 pub async fn resume(
     rollouts: &Rollouts,
     request: Request<v1::ResumeRolloutRequest>,
-) -> Answer<v1::WriteOverrideResponse> {
+) -> RpcResult<v1::WriteOverrideResponse> {
     let (audit, author, request) = received(request)?;
     let comment = match request.comment.as_str() {
         "" => "resume the rollout",
@@ -172,15 +172,15 @@ pub async fn resume(
     };
     let expected = &request.expected_digest;
     let written = rollouts.set_paused(&author, comment, expected, None, &audit);
-    Ok(written.await?.answer(&audit))
+    Ok(written.await?.into_response(&audit))
 }
 
 pub async fn abort(
     rollouts: &Rollouts,
     request: Request<v1::AbortRolloutRequest>,
-) -> Answer<v1::WriteOverrideResponse> {
+) -> RpcResult<v1::WriteOverrideResponse> {
     let (audit, author, request) = received(request)?;
-    rollouts.fleet.expect_leader()?;
+    rollouts.fleet.require_leader()?;
     let reason = match request.comment.as_str() {
         "" => format!("{author} aborted it"),
         comment => format!("{author} aborted it: {comment}"),
@@ -191,5 +191,5 @@ pub async fn abort(
         force,
     };
     let written = rollouts.abort(author, reason, &request.expected_digest, &audit);
-    Ok(written.await?.answer(&audit))
+    Ok(written.await?.into_response(&audit))
 }

@@ -1,12 +1,12 @@
 //! The `GetRoute` handler, which reports how HAProxy would route a request.
 
-use hafleet_api::call::{Answer, caller, this_node};
-use hafleet_api::relay::OwnClient;
+use hafleet_api::call::{RpcResult, caller, this_node};
+use hafleet_api::relay::InProcessClient;
 use hafleet_api::v1::admin_server::Admin;
 use hafleet_api::{Failure, access, v1};
 use hafleet_dataplane::SpecOrigin;
-use hafleet_haproxy::dry_run::{Difference, End, Way};
-use hafleet_model::spec::{Finding, RouteTest};
+use hafleet_haproxy::dry_run::{DryRunDifference, RouteOutcome, RouteTrace};
+use hafleet_model::spec::{Diagnostic, RouteTest};
 use hafleet_state::Fleet;
 use tonic::{Code, Request, Response};
 
@@ -17,18 +17,18 @@ use crate::validate::no_haproxy;
 /// Handles `GetRoute`.
 pub async fn get<A: Admin>(
     changes: &Changes,
-    client: &OwnClient<A>,
+    client: &InProcessClient<A>,
     request: Request<v1::GetRouteRequest>,
-) -> Answer<v1::GetRouteResponse> {
+) -> RpcResult<v1::GetRouteResponse> {
     let caller = caller(&request)?;
-    let permission = access::standing(caller);
+    let permission = access::spec_permission(caller);
     audit_proposal(&request, &request.get_ref().spec);
     this_node(&request.get_ref().node_id)?;
     if changes.local.renderer.is_witness {
-        return elsewhere(&changes.fleet, client, request.into_inner()).await;
+        return forward_to_peer(&changes.fleet, client, request.into_inner()).await;
     }
     // Every caller needs a permit, because the dry run starts an HAProxy process that may use a lot of memory.
-    let permit = changes.permits.take(&caller.identity).await?;
+    let permit = changes.permits.acquire(&caller.identity).await?;
     let mut request = request.into_inner();
     let files = std::mem::take(&mut request.files);
     let mut candidate = match request.spec.as_str() {
@@ -40,7 +40,7 @@ pub async fn get<A: Admin>(
             let resolved = changes
                 .validator
                 .files
-                .proposal(spec, files, Some(&permit))
+                .resolve_proposal(spec, files, Some(&permit))
                 .await?;
             changes
                 .local
@@ -48,24 +48,24 @@ pub async fn get<A: Admin>(
                 .read(&resolved.text, SpecOrigin::Proposed(permission))?
         }
     };
-    candidate.standing = permission;
-    let test = asked(request)?;
+    candidate.permission = permission;
+    let test = route_test(request)?;
     let routes = candidate
-        .ways(&changes.local.renderer.inspector, &[test])
+        .trace_routes(&changes.local.renderer.inspector, &[test])
         .await?;
     let route = routes.into_iter().next();
     let route = route.ok_or_else(|| Failure::Internal("the HAProxy dry run returned no result".to_owned()))?;
     Ok(Response::new(route_message(
-        route.map_err(|reason| wrong("url", reason))?,
+        route.map_err(|reason| invalid_field("url", reason))?,
     )))
 }
 
 /// Forwards the request, on behalf of the caller, to a node that runs HAProxy.
-async fn elsewhere<A: Admin>(
+async fn forward_to_peer<A: Admin>(
     fleet: &Fleet,
-    client: &OwnClient<A>,
+    client: &InProcessClient<A>,
     request: v1::GetRouteRequest,
-) -> Answer<v1::GetRouteResponse> {
+) -> RpcResult<v1::GetRouteResponse> {
     if !request.node_id.is_empty() {
         return Err(Failure::invalid(
             "node_id",
@@ -74,7 +74,7 @@ async fn elsewhere<A: Admin>(
         .into());
     }
     let mut reasons = Vec::new();
-    for node in fleet.others_with_haproxy() {
+    for node in fleet.live_peers_with_haproxy() {
         let request = v1::GetRouteRequest {
             node_id: node.to_string(),
             ..request.clone()
@@ -90,13 +90,13 @@ async fn elsewhere<A: Admin>(
 }
 
 /// Converts `request` to a validated routing test.
-fn asked(request: v1::GetRouteRequest) -> Result<RouteTest, Failure> {
+fn route_test(request: v1::GetRouteRequest) -> Result<RouteTest, Failure> {
     let address = |field, text: &str| match text {
         "" => Ok(None),
         text => text
             .parse()
             .map(Some)
-            .map_err(|_| wrong(field, format!("{text:?} is not an IP address"))),
+            .map_err(|_| invalid_field(field, format!("{text:?} is not an IP address"))),
     };
     let test = RouteTest {
         from: address("from", &request.from)?,
@@ -106,52 +106,52 @@ fn asked(request: v1::GetRouteRequest) -> Result<RouteTest, Failure> {
         headers: request.headers.into_iter().collect(),
         ..RouteTest::default()
     };
-    match test.faults("").into_iter().next() {
+    match test.validate("").into_iter().next() {
         None => Ok(test),
-        Some(error) => Err(wrong(&error.path, error.message)),
+        Some(error) => Err(invalid_field(&error.path, error.message)),
     }
 }
 
 /// Returns an error for the request field `name`. Errors in other fields are attributed to `url`.
-fn wrong(name: &str, problem: String) -> Failure {
+fn invalid_field(name: &str, problem: String) -> Failure {
     let mut fields = ["method", "headers", "from", "to"].into_iter();
     let field = fields.find(|field| *field == name);
     Failure::invalid(field.unwrap_or("url"), problem)
 }
 
 /// Converts the result of a dry run to its API message.
-pub fn route_message(route: Way) -> v1::GetRouteResponse {
+pub fn route_message(route: RouteTrace) -> v1::GetRouteResponse {
     let status = route.status().unwrap_or_default().into();
     let differences = route.differences.into_iter();
     let differences = differences.map(|(location, difference)| {
-        let message = words(difference).to_owned();
-        Finding { message, ..location }.into()
+        let message = describe_difference(difference).to_owned();
+        Diagnostic { message, ..location }.into()
     });
     v1::GetRouteResponse {
         frontend: route.frontend,
         backend: route.backend.unwrap_or_default(),
-        served: route.end == End::Server,
+        served: route.outcome == RouteOutcome::Server,
         status,
-        headers: match route.end {
-            End::Answer { headers, .. } => headers
+        headers: match route.outcome {
+            RouteOutcome::LocalResponse { headers, .. } => headers
                 .iter()
                 .map(|(name, value)| {
                     let value = String::from_utf8_lossy(value.as_bytes());
                     (name.to_string(), value.into_owned())
                 })
                 .collect(),
-            End::Server | End::Refused => Default::default(),
+            RouteOutcome::Server | RouteOutcome::Closed => Default::default(),
         },
         rules: route.rules.into_iter().map(Into::into).collect(),
         differences: differences.collect(),
     }
 }
 
-fn words(difference: Difference) -> &'static str {
+fn describe_difference(difference: DryRunDifference) -> &'static str {
     match difference {
-        Difference::Share => "it matches a percentage of requests",
-        Difference::Count => "it counts clients or requests",
-        Difference::ClientCertificate => "it requires a client certificate",
-        Difference::Question => "it queries an external service or a DNS server",
+        DryRunDifference::Percentage => "it matches a percentage of requests",
+        DryRunDifference::Counter => "it counts clients or requests",
+        DryRunDifference::ClientCertificate => "it requires a client certificate",
+        DryRunDifference::ExternalLookup => "it queries an external service or a DNS server",
     }
 }

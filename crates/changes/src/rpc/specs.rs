@@ -3,31 +3,31 @@
 
 use std::sync::Arc;
 
-use hafleet_api::call::{Answer, Intent, caller, note, optional, received, required, this_node};
+use hafleet_api::call::{RpcResult, WriteIntent, caller, audit_context, optional, received, required, this_node};
 use hafleet_api::{Failure, access, v1};
 use hafleet_cluster::Expect;
 use hafleet_dataplane::SpecOrigin;
 use hafleet_haproxy::dry_run;
-use hafleet_kit::occupy;
+use hafleet_kit::block_in_place;
 use hafleet_model::spec::{KeptFile, SpecFile};
 use hafleet_model::{Digest, DocumentKind, Spec};
 use hafleet_state::{Fleet, store_failure};
 use tonic::{Request, Response};
 
 use crate::apply::{Applied, Changes, Proposal};
-use crate::commit::Cause;
+use crate::commit::CommitCause;
 use crate::edit::describe_edits;
-use crate::edit::files::{Entries, entries};
-use crate::rollout::status::taken_back_message;
+use crate::edit::files::{FileEntries, entries};
+use crate::rollout::status::rollback_message;
 use crate::rollout::waves::ApplyOptions;
 
 pub async fn check(
     changes: &Changes,
     request: Request<v1::CheckSpecRequest>,
-) -> Answer<v1::CheckSpecResponse> {
+) -> RpcResult<v1::CheckSpecResponse> {
     let caller = caller(&request)?;
-    let permit = changes.permits.for_check(caller).await?;
-    let origin = SpecOrigin::Proposed(access::standing(caller));
+    let permit = changes.permits.acquire_for_validation(caller).await?;
+    let origin = SpecOrigin::Proposed(access::spec_permission(caller));
     let v1::CheckSpecRequest {
         spec,
         files,
@@ -37,26 +37,26 @@ pub async fn check(
     let resolved = changes
         .validator
         .files
-        .proposal(&spec, files, permit.as_ref())
+        .resolve_proposal(&spec, files, permit.as_ref())
         .await?;
     let mut candidate = changes.local.renderer.read(&resolved.text, origin)?;
-    candidate.is_tested = !without_tests;
+    candidate.enforces_tests = !without_tests;
     let report = match this_node_only {
         true => {
             changes
                 .validator
-                .ask_haproxy(&candidate, &resolved.text)
+                .check_with_haproxy(&candidate, &resolved.text)
                 .await?
         }
         false => {
             candidate.check_features(changes.validator.features)?;
             changes
                 .validator
-                .ask_all_versions(&candidate, &resolved.text, origin, permit)
+                .check_all_versions(&candidate, &resolved.text, origin, permit)
                 .await?
         }
     };
-    let untested = dry_run::untested(report.untested);
+    let untested = dry_run::coverage_warnings(report.untested);
     let warnings = report.warnings.into_iter().chain(untested);
     Ok(Response::new(v1::CheckSpecResponse {
         warnings: warnings.map(Into::into).collect(),
@@ -66,19 +66,19 @@ pub async fn check(
 /// Marks a call for the audit log if it carries a `spec`. An empty `spec` refers to the stored spec.
 pub(crate) fn audit_proposal<T>(request: &Request<T>, spec: &str) {
     if !spec.is_empty() {
-        note(request).about("a proposed spec");
+        audit_context(request).set_subject("a proposed spec");
     }
 }
 
 pub async fn render(
     changes: &Changes,
     request: Request<v1::RenderSpecRequest>,
-) -> Answer<v1::RenderSpecResponse> {
+) -> RpcResult<v1::RenderSpecResponse> {
     let caller = caller(&request)?;
-    let permission = access::standing(caller);
+    let permission = access::spec_permission(caller);
     audit_proposal(&request, &request.get_ref().spec);
     this_node(&request.get_ref().node_id)?;
-    let permit = changes.permits.for_check(caller).await?;
+    let permit = changes.permits.acquire_for_validation(caller).await?;
     let request = request.into_inner();
     let candidate = match request.spec.as_str() {
         "" => changes
@@ -89,7 +89,7 @@ pub async fn render(
             let resolved = changes
                 .validator
                 .files
-                .proposal(spec, request.files, permit.as_ref())
+                .resolve_proposal(spec, request.files, permit.as_ref())
                 .await?;
             changes
                 .local
@@ -110,15 +110,15 @@ pub async fn render(
 pub async fn apply(
     changes: &Changes,
     request: Request<v1::ApplySpecRequest>,
-) -> Answer<v1::WriteSpecResponse> {
+) -> RpcResult<v1::WriteSpecResponse> {
     let (audit, author, request) = received(request)?;
-    let intent = Intent::new(author, request.comment, request.force_without_majority);
+    let intent = WriteIntent::new(author, request.comment, request.force_without_majority);
     let proposal = Proposal {
         text: request.spec,
         files: request.files,
         origin: SpecOrigin::to_apply(request.without_tests),
         expected: optional("expected_revision", &request.expected_revision)?,
-        seen: optional("seen_revision", &request.seen_revision)?,
+        base_revision: optional("seen_revision", &request.seen_revision)?,
         options: ApplyOptions {
             can_follow: request.can_follow,
             now: request.now || request.force_without_majority,
@@ -129,8 +129,8 @@ pub async fn apply(
         },
     };
     Ok(
-        match changes.apply(proposal, intent.after(request.spent)).await? {
-            Applied::Committed(written) => written.answer(&audit),
+        match changes.apply(proposal, intent.with_preparation_time(request.spent)).await? {
+            Applied::Committed(written) => written.into_response(&audit),
             Applied::Staged(response) => Response::new(*response),
         },
     )
@@ -139,45 +139,45 @@ pub async fn apply(
 pub async fn edit(
     changes: &Changes,
     request: Request<v1::EditSpecRequest>,
-) -> Answer<v1::WriteSpecResponse> {
+) -> RpcResult<v1::WriteSpecResponse> {
     let (audit, author, mut request) = received(request)?;
-    changes.fleet.expect_leader()?;
-    let skipped = changes.writer.read_lists(&mut request.edits)?;
+    changes.fleet.require_leader()?;
+    let skipped = changes.writer.convert_deny_lists(&mut request.edits)?;
     let edits: Arc<[v1::SpecEdit]> = request.edits.into();
-    audit.about(describe_edits(&edits));
+    audit.set_subject(describe_edits(&edits));
     let expected = optional("expected_revision", &request.expected_revision)?;
     let origin = SpecOrigin::to_apply(request.without_tests);
-    let intent = Intent::new(author, request.comment, request.force_without_majority);
+    let intent = WriteIntent::new(author, request.comment, request.force_without_majority);
     let mut written = changes
         .writer
-        .edit(&edits, origin, expected, intent.after(request.spent))
+        .edit(&edits, origin, expected, intent.with_preparation_time(request.spent))
         .await?;
     written.warnings.extend(skipped);
-    Ok(written.answer(&audit))
+    Ok(written.into_response(&audit))
 }
 
 pub async fn rollback(
     changes: &Changes,
     request: Request<v1::RollbackSpecRequest>,
-) -> Answer<v1::WriteSpecResponse> {
+) -> RpcResult<v1::WriteSpecResponse> {
     let (audit, author, request) = received(request)?;
-    audit.about(request.revision.as_str());
+    audit.set_subject(request.revision.as_str());
     let revision = required("revision", &request.revision)?;
     let expect = optional("expected_revision", &request.expected_revision)?;
     let expect = expect.map_or(Expect::Any, Expect::Revision);
-    changes.fleet.expect_leader()?;
+    changes.fleet.require_leader()?;
     let earlier = changes.fleet.revision(Some(revision))?;
-    changes.fleet.specs.offer(earlier.texts());
+    changes.fleet.specs.register_files(earlier.attachments());
     let comment = match request.comment.as_str() {
         "" => format!("roll back to {revision}"),
         _ => request.comment,
     };
-    let intent = Intent::new(author, comment, request.force_without_majority);
-    let intent = intent.after(request.spent);
+    let intent = WriteIntent::new(author, comment, request.force_without_majority);
+    let intent = intent.with_preparation_time(request.spent);
     let author = intent.author.clone();
     let mut written = changes
         .writer
-        .commit_stored(earlier.body(), Cause::Replace, expect, intent)
+        .commit_stored(earlier.body(), CommitCause::Replace, expect, intent)
         .await?;
     // A new revision ends a rollout implicitly. If the spec is unchanged, the rollout must be aborted.
     if let Some((rollout, _)) = changes.fleet.rollout().filter(|_| written.is_unchanged) {
@@ -189,13 +189,13 @@ pub async fn rollback(
                 .await?,
         );
     }
-    Ok(written.answer(&audit))
+    Ok(written.into_response(&audit))
 }
 
 pub async fn get(
     fleet: &Fleet,
     request: Request<v1::GetSpecRequest>,
-) -> Answer<v1::GetSpecResponse> {
+) -> RpcResult<v1::GetSpecResponse> {
     let revision = optional("revision", &request.get_ref().revision)?;
     let document = fleet.revision(revision)?;
     Ok(Response::new(v1::GetSpecResponse {
@@ -207,7 +207,7 @@ pub async fn get(
 pub async fn history(
     changes: &Changes,
     request: Request<v1::ListSpecHistoryRequest>,
-) -> Answer<v1::ListSpecHistoryResponse> {
+) -> RpcResult<v1::ListSpecHistoryResponse> {
     let limit = match request.get_ref().limit {
         0 => usize::MAX,
         limit => usize::try_from(limit).unwrap_or(usize::MAX),
@@ -219,22 +219,22 @@ pub async fn history(
         .history(kind)
         .map_err(|error| store_failure(&error))?;
     let revisions = revisions.into_iter().take(limit);
-    let conflicts = changes.fleet.conflicts_of(kind).into_iter().take(limit);
-    let dismissed = changes.fleet.dismissed_of(kind).into_iter().take(limit);
+    let conflicts = changes.fleet.open_conflicts(kind).into_iter().take(limit);
+    let dismissed = changes.fleet.dismissed_conflicts(kind).into_iter().take(limit);
     let rolled_back =
-        occupy(|| changes.rollouts.rolled_back(limit)).map_err(|error| store_failure(&error))?;
+        block_in_place(|| changes.rollouts.rolled_back(limit)).map_err(|error| store_failure(&error))?;
     Ok(Response::new(v1::ListSpecHistoryResponse {
         revisions: revisions.map(Into::into).collect(),
         conflicts: conflicts.map(Into::into).collect(),
         dismissed: dismissed.map(Into::into).collect(),
-        tried: rolled_back.into_iter().map(taken_back_message).collect(),
+        tried: rolled_back.into_iter().map(rollback_message).collect(),
     }))
 }
 
 pub async fn diff(
     changes: &Changes,
     request: Request<v1::DiffSpecRequest>,
-) -> Answer<v1::DiffSpecResponse> {
+) -> RpcResult<v1::DiffSpecResponse> {
     let request = request.into_inner();
     let from = required("from_revision", &request.from_revision)?;
     let to = optional("to_revision", &request.to_revision)?;
@@ -244,11 +244,11 @@ pub async fn diff(
     );
     let [from_revision, to_revision] = [&from, &to].map(|document| document.revision().to_string());
     let old = (from_revision.as_str(), from.body());
-    let diff = occupy(|| {
+    let diff = block_in_place(|| {
         changes
             .validator
             .files
-            .difference(old, (&to_revision, to.body()))
+            .diff(old, (&to_revision, to.body()))
     });
     Ok(Response::new(v1::DiffSpecResponse {
         from_revision,
@@ -257,7 +257,7 @@ pub async fn diff(
     }))
 }
 
-pub async fn schema(_: Request<v1::GetSpecSchemaRequest>) -> Answer<v1::GetSpecSchemaResponse> {
+pub async fn schema(_: Request<v1::GetSpecSchemaRequest>) -> RpcResult<v1::GetSpecSchemaResponse> {
     let json_schema = Spec::json_schema().to_string();
     Ok(Response::new(v1::GetSpecSchemaResponse { json_schema }))
 }
@@ -265,13 +265,13 @@ pub async fn schema(_: Request<v1::GetSpecSchemaRequest>) -> Answer<v1::GetSpecS
 pub async fn files(
     fleet: &Fleet,
     request: Request<v1::GetSpecFilesRequest>,
-) -> Answer<v1::GetSpecFilesResponse> {
+) -> RpcResult<v1::GetSpecFilesResponse> {
     let v1::GetSpecFilesRequest { revision, name } = request.into_inner();
     let document = fleet.revision(optional("revision", &revision)?)?;
     let loaded = fleet.specs.read(&document);
     let loaded = loaded.map_err(Failure::InvalidSpec)?;
     let entries = match loaded.spec.files.is_empty() {
-        true => Entries::new(),
+        true => FileEntries::new(),
         false => entries(document.body())?,
     };
     let contents = loaded.spec.files.iter();

@@ -9,19 +9,19 @@ use futures_util::future::join_all;
 use hafleet_api::{Failure, v1};
 use hafleet_dataplane::{RenderedSpec, Renderer, SpecOrigin};
 use hafleet_kit::Stopwatch;
-use hafleet_model::spec::{Finding, Findings, caveats};
-use hafleet_model::{NodeId, Spec, Texts};
-use hafleet_state::{Features, Fleet, Peer, Unanswered};
+use hafleet_model::spec::{Diagnostic, Diagnostics, canary_warnings};
+use hafleet_model::{NodeId, Spec, Attachments};
+use hafleet_state::{Features, Fleet, Peer, PeerCallError};
 
 use crate::files::SpecFiles;
 
 /// The diagnostics for a spec that HAProxy accepts.
 pub(crate) struct HaproxyReport {
     /// The node whose HAProxy validated the spec.
-    pub(crate) by: NodeId,
-    pub(crate) warnings: Vec<Finding>,
+    pub(crate) node: NodeId,
+    pub(crate) warnings: Vec<Diagnostic>,
     /// The routing rules that no test covers. Empty if the spec has no tests.
-    pub(crate) untested: Vec<Finding>,
+    pub(crate) untested: Vec<Diagnostic>,
 }
 
 /// Returns the error for when no node's HAProxy is available, with one reason per node.
@@ -45,8 +45,8 @@ pub(crate) struct Validator {
 pub(crate) struct ValidatedSpec<'a> {
     text: &'a str,
     /// The contents of the spec's files.
-    pub(crate) files: Texts,
-    pub(crate) warnings: Vec<Finding>,
+    pub(crate) files: Attachments,
+    pub(crate) warnings: Vec<Diagnostic>,
     /// The timings of the steps so far, for the trace.
     pub(crate) stopwatch: Stopwatch,
 }
@@ -65,22 +65,22 @@ impl Validator {
         origin: SpecOrigin,
         mut stopwatch: Stopwatch,
     ) -> Result<ValidatedSpec<'a>, Failure> {
-        stopwatch.begin("read the spec");
+        stopwatch.start("read the spec");
         let files = self.files.resolve(text, HashMap::new())?.texts;
         let mut rendered = self.renderer.read(text, origin)?;
         let newest = self.fleet.specs.newest();
-        rendered.is_tested = rendered.needs_tests(newest.as_ref().map(|newest| &newest.spec));
+        rendered.enforces_tests = rendered.needs_tests(newest.as_ref().map(|newest| &newest.spec));
         rendered.check_features(self.features)?;
         self.fleet.require_for_spec(text)?;
-        stopwatch.begin("check with HAProxy");
-        let cached = rendered.known_warnings(&self.renderer.inspector);
-        let warnings = match cached.filter(|_| !rendered.is_tested) {
+        stopwatch.start("check with HAProxy");
+        let cached = rendered.cached_warnings(&self.renderer.inspector);
+        let warnings = match cached.filter(|_| !rendered.enforces_tests) {
             Some(warnings) => warnings,
             None => {
-                let report = self.ask_all_versions(&rendered, text, origin, None).await?;
+                let report = self.check_all_versions(&rendered, text, origin, None).await?;
                 // A spec that the fleet has run before can be restored even if its ports have been taken since.
                 if origin != SpecOrigin::Stored {
-                    self.refuse_taken_ports(&rendered, text).await?;
+                    self.check_port_conflicts(&rendered, text).await?;
                 }
                 report.warnings
             }
@@ -95,102 +95,102 @@ impl Validator {
 
     /// Validates `candidate`, the rendered form of `spec`, and runs its tests with the local HAProxy. A witness
     /// delegates to another node.
-    pub(crate) async fn ask_haproxy(
+    pub(crate) async fn check_with_haproxy(
         &self,
         candidate: &RenderedSpec,
         spec: &str,
     ) -> Result<HaproxyReport, Failure> {
         let inspector = &self.renderer.inspector;
         if self.renderer.is_witness {
-            return self.check_elsewhere(spec, !candidate.is_tested).await;
+            return self.check_on_peer(spec, !candidate.enforces_tests).await;
         }
         Ok(HaproxyReport {
-            by: self.fleet.node.clone(),
+            node: self.fleet.node.clone(),
             warnings: candidate.check(inspector).await?,
             untested: candidate.test(inspector).await?,
         })
     }
 
-    async fn check_elsewhere(
+    async fn check_on_peer(
         &self,
         spec: &str,
         without_tests: bool,
     ) -> Result<HaproxyReport, Failure> {
         let mut reasons = Vec::new();
-        for node in self.fleet.others_with_haproxy() {
+        for node in self.fleet.live_peers_with_haproxy() {
             let files = self.files.new_files(spec);
-            match Peer::to(&self.fleet.cluster, &node)?
+            match Peer::new(&self.fleet.cluster, &node)?
                 .check(spec, files, without_tests)
                 .await
             {
                 Ok(warnings) => {
                     return Ok(HaproxyReport {
-                        by: node,
+                        node,
                         warnings,
                         untested: Vec::new(),
                     });
                 }
-                Err(Unanswered::Final(failure)) => return Err(failure),
-                Err(Unanswered::NotSent(reason)) => reasons.push(format!("{node}: {reason}")),
+                Err(PeerCallError::Final(failure)) => return Err(failure),
+                Err(PeerCallError::Retryable(reason)) => reasons.push(format!("{node}: {reason}")),
             }
         }
         Err(no_haproxy(&reasons))
     }
 
     /// Returns warnings about changes in `spec` that a canary cannot evaluate reliably.
-    pub(crate) fn caveats(&self, spec: &Spec, accepted: &BTreeSet<String>) -> Vec<Finding> {
+    pub(crate) fn caveats(&self, spec: &Spec, accepted: &BTreeSet<String>) -> Vec<Diagnostic> {
         let newest = self.fleet.specs.newest();
-        newest.map_or_else(Vec::new, |newest| caveats(&newest.spec, spec, accepted))
+        newest.map_or_else(Vec::new, |newest| canary_warnings(&newest.spec, spec, accepted))
     }
 
     /// Returns the ports that `candidate` adds to the `newest` spec and that another process on this node is using.
-    pub(crate) fn taken_here(
+    pub(crate) fn local_port_conflicts(
         &self,
         candidate: &RenderedSpec,
         newest: Option<&RenderedSpec>,
-    ) -> Vec<Finding> {
+    ) -> Vec<Diagnostic> {
         if self.renderer.is_witness {
             return Vec::new();
         }
-        candidate.taken_ports(&self.renderer.inspector, newest)
+        candidate.port_conflicts(&self.renderer.inspector, newest)
     }
 
     /// Rejects `candidate`, the rendered form of `spec`, if it binds a new port that another process is using on any
     /// node.
-    pub(crate) async fn refuse_taken_ports(
+    pub(crate) async fn check_port_conflicts(
         &self,
         candidate: &RenderedSpec,
         spec: &str,
     ) -> Result<(), Failure> {
         let newest = self.renderer.current();
-        if !candidate.binds_more_than(newest.as_ref()) {
+        if !candidate.adds_listeners_to(newest.as_ref()) {
             return Ok(());
         }
         let local_plan = v1::NodePlan {
             node_id: self.fleet.node.to_string(),
             taken_ports: self
-                .taken_here(candidate, newest.as_ref())
+                .local_port_conflicts(candidate, newest.as_ref())
                 .into_iter()
                 .map(Into::into)
                 .collect(),
             ..v1::NodePlan::default()
         };
-        let peers = self.fleet.others_with_haproxy().into_iter();
+        let peers = self.fleet.live_peers_with_haproxy().into_iter();
         let files = self.files.new_files(spec);
         let peers = peers.map(|node| Peer::plan(&self.fleet.cluster, node, spec, &files));
         let plans = join_all(peers).await;
         let diagnostics = plans.into_iter().chain([local_plan]).flat_map(|plan| {
             let node = plan.node_id;
             plan.taken_ports.into_iter().map(move |conflict| {
-                let diagnostic = Finding::from(conflict);
+                let diagnostic = Diagnostic::from(conflict);
                 let message = format!("{} on {node}; use another port, or free this one", diagnostic.message);
-                Finding { message, ..diagnostic }
+                Diagnostic { message, ..diagnostic }
             })
         });
         let diagnostics: Vec<_> = diagnostics.collect();
         match diagnostics.is_empty() {
             true => Ok(()),
-            false => Err(Failure::InvalidSpec(Findings(diagnostics))),
+            false => Err(Failure::InvalidSpec(Diagnostics(diagnostics))),
         }
     }
 }

@@ -4,9 +4,9 @@ use std::sync::Arc;
 
 use hafleet_api::Failure;
 use hafleet_kit::abridged;
-use hafleet_model::spec::{self, Finding, Items};
+use hafleet_model::spec::{self, Diagnostic, SpecItems};
 use hafleet_model::{Document, Revision};
-use hafleet_state::{Fleet, Permit, within_deadline};
+use hafleet_state::{Fleet, Permit, parse_with_timeout};
 
 /// The maximum number of revisions that are examined individually. Each requires parsing a spec.
 const MAX_REVISIONS: usize = 10;
@@ -22,14 +22,14 @@ pub(crate) async fn check_undo(
     author: &str,
     base_revision: Option<Revision>,
     permit: Option<&Permit>,
-) -> Result<Vec<Finding>, Failure> {
+) -> Result<Vec<Diagnostic>, Failure> {
     let newest = fleet.specs.document();
     let Some(newest) = newest.filter(|newest| is_relevant(newest, author, base_revision)) else {
         return Ok(Vec::new());
     };
     let (fleet, spec, author) = (fleet.clone(), spec.to_owned(), author.to_owned());
     let search = move || search_history(&fleet, newest, &spec, &author, base_revision);
-    within_deadline(permit.cloned(), search).await?
+    parse_with_timeout(permit.cloned(), search).await?
 }
 
 fn is_relevant(revision: &Document, author: &str, base_revision: Option<Revision>) -> bool {
@@ -42,10 +42,10 @@ fn search_history(
     spec: &str,
     author: &str,
     base_revision: Option<Revision>,
-) -> Result<Vec<Finding>, Failure> {
+) -> Result<Vec<Diagnostic>, Failure> {
     let is_unseen = |document: &Document| base_revision.is_some_and(|base_revision| document.revision() > base_revision);
     // The spec cache is not used: it replaces the digests of files with their contents.
-    let items = |text: &str| Some(Items::of(&spec::load(text).ok()?.spec));
+    let items = |text: &str| Some(SpecItems::from_spec(&spec::load(text).ok()?.spec));
     let Some((proposed, current)) = items(spec).zip(items(revision.body())) else {
         return Ok(Vec::new());
     };
@@ -67,7 +67,7 @@ fn search_history(
             if is_unseen(&revision) {
                 return Err(Failure::WouldUndo(text));
             }
-            warnings.push(Finding::new("", format!("this spec {text}")));
+            warnings.push(Diagnostic::new("", format!("this spec {text}")));
         }
         if !is_relevant(&parent, author, base_revision) {
             break;

@@ -13,37 +13,37 @@ use hafleet_haproxy::Version;
 use hafleet_kit::abridged;
 use hafleet_model::NodeId;
 use hafleet_model::report::{ApplyState, DataPlane};
-use hafleet_model::spec::{Finding, Findings};
-use hafleet_state::{Peer, Permit, Unanswered};
+use hafleet_model::spec::{Diagnostic, Diagnostics};
+use hafleet_state::{Peer, Permit, PeerCallError};
 
 use super::{HaproxyReport, Validator};
 
 /// The time allowed for any node of a version to respond.
-const DEADLINE: Duration = Duration::from_secs(5);
+const VERSION_CHECK_TIMEOUT: Duration = Duration::from_secs(5);
 /// The delay before the request is also sent to the next node of the same version.
-const NEXT: Duration = Duration::from_secs(1);
+const HEDGE_DELAY: Duration = Duration::from_secs(1);
 /// The maximum number of nodes that are queried per version.
-const MAX_ASKED: usize = 3;
+const MAX_NODES_PER_VERSION: usize = 3;
 
 /// The result of validating a spec with one HAProxy version.
 #[derive(Debug)]
-struct Opinion {
+struct VersionCheck {
     /// The version and its nodes, such as "HAProxy 3.4.7 on lb2".
-    of: String,
+    label: String,
     verdict: Verdict,
 }
 
 #[derive(Debug)]
 enum Verdict {
     /// HAProxy accepts the spec, with these warnings.
-    Takes(Vec<Finding>),
-    Refuses {
-        why: Vec<Finding>,
+    Accepted(Vec<Diagnostic>),
+    Rejected {
+        errors: Vec<Diagnostic>,
         /// Whether the node has also failed to apply the fleet's current spec.
         is_behind: bool,
     },
     /// No node returned a result, for this reason.
-    Silent(String),
+    Unavailable(String),
 }
 
 impl Validator {
@@ -54,7 +54,7 @@ impl Validator {
     ///
     /// # Errors
     /// Fails if any version rejects the spec. Only the local HAProxy can reject a previously stored spec.
-    pub(crate) async fn ask_all_versions(
+    pub(crate) async fn check_all_versions(
         &self,
         candidate: &RenderedSpec,
         spec: &str,
@@ -62,28 +62,28 @@ impl Validator {
         permit: Option<Permit>,
     ) -> Result<HaproxyReport, Failure> {
         let local_check = async {
-            let report = self.ask_haproxy(candidate, spec).await;
+            let report = self.check_with_haproxy(candidate, spec).await;
             drop(permit);
             report
         };
         let (mut report, others) = match self.renderer.is_witness {
             true => {
                 let report = local_check.await?;
-                let others = self.ask_other_versions(&report.by, spec).await;
+                let others = self.check_other_versions(&report.node, spec).await;
                 (report, others)
             }
             false => {
-                let others = self.ask_other_versions(&self.fleet.node, spec);
+                let others = self.check_other_versions(&self.fleet.node, spec);
                 try_join(local_check, others.map(Ok)).await?
             }
         };
-        weigh(&mut report.warnings, others, origin != SpecOrigin::Stored)?;
+        merge_checks(&mut report.warnings, others, origin != SpecOrigin::Stored)?;
         Ok(report)
     }
 
     /// Queries one node of each version other than that of `checked_node`. Agents that do not advertise rollout support
     /// are skipped, because they would forward the request or fail to parse the spec.
-    async fn ask_other_versions(&self, checked_node: &NodeId, spec: &str) -> Vec<Opinion> {
+    async fn check_other_versions(&self, checked_node: &NodeId, spec: &str) -> Vec<VersionCheck> {
         let view = self.fleet.view();
         let checked_version = view.member(checked_node).and_then(version);
         let Some(checked_version) = checked_version else {
@@ -98,10 +98,10 @@ impl Validator {
             }
         }
         let versions = versions.into_iter();
-        join_all(versions.map(|(version, nodes)| self.ask_version(version, nodes, spec))).await
+        join_all(versions.map(|(version, nodes)| self.check_version(version, nodes, spec))).await
     }
 
-    async fn ask_version(&self, version: Version, nodes: Vec<&Member>, spec: &str) -> Opinion {
+    async fn check_version(&self, version: Version, nodes: Vec<&Member>, spec: &str) -> VersionCheck {
         let names = nodes.iter().map(|member| member.report.id.to_string());
         let names = abridged(names, 4);
         let mut live: Vec<_> = nodes
@@ -109,28 +109,28 @@ impl Validator {
             .filter(|member| member.liveness.is_live())
             .collect();
         live.sort_by_key(|member| is_behind(member));
-        let attempts = live.into_iter().take(MAX_ASKED).zip(0..);
+        let attempts = live.into_iter().take(MAX_NODES_PER_VERSION).zip(0..);
         let attempts = attempts.map(|(member, index)| {
             let attempt = async move {
-                tokio::time::sleep(NEXT * index).await;
-                let verdict = self.ask_node(member, spec).await?;
+                tokio::time::sleep(HEDGE_DELAY * index).await;
+                let verdict = self.check_on_node(member, spec).await?;
                 let label = format!("HAProxy {version} on {}", member.report.id);
-                Ok::<_, String>(Opinion { of: label, verdict })
+                Ok::<_, String>(VersionCheck { label, verdict })
             };
             attempt.boxed()
         });
         let attempts: Vec<_> = attempts.collect();
         let reason = match attempts.is_empty() {
             true => "no node with this version is live".to_owned(),
-            false => match tokio::time::timeout(DEADLINE, select_ok(attempts)).await {
+            false => match tokio::time::timeout(VERSION_CHECK_TIMEOUT, select_ok(attempts)).await {
                 Ok(Ok((check, _))) => return check,
                 Ok(Err(reason)) => reason,
-                Err(_) => format!("no response within {} s", DEADLINE.as_secs()),
+                Err(_) => format!("no response within {} s", VERSION_CHECK_TIMEOUT.as_secs()),
             },
         };
-        Opinion {
-            of: format!("HAProxy {version} on {names}"),
-            verdict: Verdict::Silent(reason),
+        VersionCheck {
+            label: format!("HAProxy {version} on {names}"),
+            verdict: Verdict::Unavailable(reason),
         }
     }
 
@@ -138,22 +138,22 @@ impl Validator {
     ///
     /// # Errors
     /// Returns the reason why the node gave no verdict.
-    async fn ask_node(&self, member: &Member, spec: &str) -> Result<Verdict, String> {
+    async fn check_on_node(&self, member: &Member, spec: &str) -> Result<Verdict, String> {
         let unreachable = || "the node's agent is unreachable".to_owned();
-        let peer = Peer::to(&self.fleet.cluster, &member.report.id);
+        let peer = Peer::new(&self.fleet.cluster, &member.report.id);
         let peer = peer.map_err(|_| unreachable())?;
         // Skip the routing tests, whose results are the same in all versions.
         match peer.check(spec, self.files.new_files(spec), true).await {
-            Ok(warnings) => Ok(Verdict::Takes(warnings)),
-            Err(Unanswered::Final(Failure::Answered(status))) => match failure::findings(&status) {
+            Ok(warnings) => Ok(Verdict::Accepted(warnings)),
+            Err(PeerCallError::Final(Failure::Remote(status))) => match failure::diagnostics(&status) {
                 errors if errors.is_empty() => Err(status.message().to_owned()),
-                errors => Ok(Verdict::Refuses {
-                    why: errors,
+                errors => Ok(Verdict::Rejected {
+                    errors,
                     is_behind: is_behind(member),
                 }),
             },
-            Err(Unanswered::Final(failure)) => Err(failure.to_string()),
-            Err(Unanswered::NotSent(_)) => Err(unreachable()),
+            Err(PeerCallError::Final(failure)) => Err(failure.to_string()),
+            Err(PeerCallError::Retryable(_)) => Err(unreachable()),
         }
     }
 }
@@ -175,34 +175,34 @@ fn is_behind(member: &Member) -> bool {
 /// # Errors
 /// Fails if `is_strict` is set and another version rejects the spec. A rejection by a node that cannot apply the
 /// current spec either is only a warning, because that node would otherwise block all changes.
-fn weigh(warnings: &mut Vec<Finding>, others: Vec<Opinion>, is_strict: bool) -> Result<(), Failure> {
+fn merge_checks(warnings: &mut Vec<Diagnostic>, others: Vec<VersionCheck>, is_strict: bool) -> Result<(), Failure> {
     let mut errors = Vec::new();
-    for Opinion { of: label, verdict } in others {
-        let labelled = |suffix: &str, diagnostic: Finding| Finding {
+    for VersionCheck { label, verdict } in others {
+        let labelled = |suffix: &str, diagnostic: Diagnostic| Diagnostic {
             message: format!("{label}{suffix}: {}", diagnostic.message),
             ..diagnostic
         };
         match verdict {
-            Verdict::Takes(peer_warnings) => {
+            Verdict::Accepted(peer_warnings) => {
                 let new = peer_warnings.into_iter().filter(|warning| !warnings.contains(warning));
                 let new: Vec<_> = new.map(|warning| labelled("", warning)).collect();
                 warnings.extend(new);
             }
-            Verdict::Refuses { why: rejections, is_behind } => {
+            Verdict::Rejected { errors: rejections, is_behind } => {
                 let rejections = rejections.into_iter().map(|error| labelled(" rejects the spec", error));
                 match is_strict && !is_behind {
                     true => errors.extend(rejections),
                     false => warnings.extend(rejections),
                 }
             }
-            Verdict::Silent(reason) => {
-                warnings.push(Finding::new("", format!("{label} did not validate the spec: {reason}")));
+            Verdict::Unavailable(reason) => {
+                warnings.push(Diagnostic::new("", format!("{label} did not validate the spec: {reason}")));
             }
         }
     }
     match errors.is_empty() {
         true => Ok(()),
-        false => Err(Failure::InvalidSpec(Findings(errors))),
+        false => Err(Failure::InvalidSpec(Diagnostics(errors))),
     }
 }
 
@@ -212,16 +212,16 @@ mod tests {
 
     #[test]
     fn rejection_is_an_error_unless_node_is_behind() {
-        let error = || Finding::new("frontends[0].raw[0]", "unknown keyword 'x'");
-        let rejection = |is_behind| Opinion {
-            of: "HAProxy 3.4.7 on lb2".to_owned(),
-            verdict: Verdict::Refuses {
-                why: vec![error()],
+        let error = || Diagnostic::new("frontends[0].raw[0]", "unknown keyword 'x'");
+        let rejection = |is_behind| VersionCheck {
+            label: "HAProxy 3.4.7 on lb2".to_owned(),
+            verdict: Verdict::Rejected {
+                errors: vec![error()],
                 is_behind,
             },
         };
-        let local_warnings = || vec![Finding::new("", "known")];
-        let Err(Failure::InvalidSpec(errors)) = weigh(&mut local_warnings(), vec![rejection(false)], true)
+        let local_warnings = || vec![Diagnostic::new("", "known")];
+        let Err(Failure::InvalidSpec(errors)) = merge_checks(&mut local_warnings(), vec![rejection(false)], true)
         else {
             panic!("the rejection should be an error");
         };
@@ -229,19 +229,19 @@ mod tests {
         assert_eq!(errors.to_string(), message);
         for (is_behind, is_strict) in [(true, true), (false, false)] {
             let mut warnings = local_warnings();
-            weigh(&mut warnings, vec![rejection(is_behind)], is_strict).unwrap();
+            merge_checks(&mut warnings, vec![rejection(is_behind)], is_strict).unwrap();
             assert_eq!(warnings[1].to_string(), message);
         }
         let mut warnings = local_warnings();
         let others = [
-            Verdict::Takes([local_warnings(), vec![error()]].concat()),
-            Verdict::Silent("no node with this version is live".to_owned()),
+            Verdict::Accepted([local_warnings(), vec![error()]].concat()),
+            Verdict::Unavailable("no node with this version is live".to_owned()),
         ];
-        let others = others.map(|verdict| Opinion {
-            of: "HAProxy 3.4.7 on lb2".to_owned(),
+        let others = others.map(|verdict| VersionCheck {
+            label: "HAProxy 3.4.7 on lb2".to_owned(),
             verdict,
         });
-        weigh(&mut warnings, others.into(), true).unwrap();
+        merge_checks(&mut warnings, others.into(), true).unwrap();
         let messages: Vec<_> = warnings.iter().map(ToString::to_string).collect();
         let expected = [
             "known",

@@ -13,11 +13,11 @@ use super::{
 };
 use crate::commands::blocks::{BlocklistArgs, BlocklistCommand, UnblockArgs};
 use crate::commands::elb::ElbCommand;
-use crate::commands::questions::args::{QueryArgs, WaitArgs};
+use crate::commands::queries::args::{QueryArgs, WaitArgs};
 use crate::commands::roll::args::RollArgs;
 use crate::commands::server_args::{BackendCommand, ServerCommand};
 use crate::commands::update::UpdateArgs;
-use crate::options::SmallWriteArgs;
+use crate::options::BasicWriteArgs;
 
 /// The time limit of `wait` without `--timeout`.
 const DEFAULT_WAIT: Duration = Duration::from_secs(300);
@@ -67,7 +67,7 @@ pub(crate) enum SecretsCommand {
     RotateKey {
         /// Write options.
         #[command(flatten)]
-        write: SmallWriteArgs,
+        write: BasicWriteArgs,
     },
 }
 
@@ -90,7 +90,7 @@ impl Alias {
             }),
             Self::Vrrp(args) => Command::Agent(AgentArgs {
                 command: Some(AgentCommand::Vrrp(args)),
-                config: crate::options::AGENT_FILE.into(),
+                config: crate::options::AGENT_CONFIG_PATH.into(),
                 check: false,
             }),
             Self::Elb(command) => Command::Compat(CompatCommand::Elb(command)),

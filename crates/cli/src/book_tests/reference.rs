@@ -9,34 +9,34 @@ use hafleet_query::{columns, info};
 
 use crate::help;
 
-use super::root;
+use super::repository_root;
 
 /// The line that separates a page's hand-written introduction from its generated content.
-const MARK: &str =
+const MARKER: &str =
     "<!-- What follows is made from the code: `make reference` writes it anew. -->\n";
 
 /// The environment variable that makes the tests write the pages instead of comparing them.
-const WRITES: &str = "HAFLEET_WRITE_REFERENCE";
+const WRITE_ENV_VAR: &str = "HAFLEET_WRITE_REFERENCE";
 
 /// The number of commands that must share an option for it to be documented once, as a common option.
-const MANY: usize = 3;
+const MIN_COMMON_USES: usize = 3;
 
 #[test]
 fn command_line_page_is_up_to_date() {
-    assert_made("command-line.md", &command_line());
+    assert_generated("command-line.md", &command_line_page());
 }
 
 #[test]
 fn columns_page_is_up_to_date() {
-    assert_made("columns.md", &columns());
+    assert_generated("columns.md", &columns_page());
 }
 
-fn assert_made(page: &str, generated: &str) {
-    let path = root().join("docs/src").join(page);
+fn assert_generated(page: &str, generated: &str) {
+    let path = repository_root().join("docs/src").join(page);
     let text = std::fs::read_to_string(&path).unwrap();
-    let (introduction, committed) = text.split_once(MARK).expect(MARK);
-    if std::env::var_os(WRITES).is_some() {
-        std::fs::write(&path, format!("{introduction}{MARK}\n{generated}")).unwrap();
+    let (introduction, committed) = text.split_once(MARKER).expect(MARKER);
+    if std::env::var_os(WRITE_ENV_VAR).is_some() {
+        std::fs::write(&path, format!("{introduction}{MARKER}\n{generated}")).unwrap();
         return;
     }
     assert!(
@@ -45,13 +45,13 @@ fn assert_made(page: &str, generated: &str) {
     );
 }
 
-fn columns() -> String {
+fn columns_page() -> String {
     let mut text = "## HAProxy's columns\n\n".to_owned();
     let type_name = |is_number| if is_number { "int" } else { "string" };
     text.push_str("| column | type | meaning |\n|---|---|---|\n");
     for column in columns::COLUMNS {
         let value_type = type_name(column.is_number);
-        writeln!(text, "| `{}` | {value_type} | {} |", column.name, column.meaning).unwrap();
+        writeln!(text, "| `{}` | {value_type} | {} |", column.name, column.description).unwrap();
     }
     text.push_str("\n## The process\n\n| field | type |\n|---|---|\n");
     for name in info::names() {
@@ -61,86 +61,86 @@ fn columns() -> String {
     text
 }
 
-fn command_line() -> String {
+fn command_line_page() -> String {
     let mut command = help::command();
     command.build();
     let mut counts = BTreeMap::new();
-    count(&command, &mut counts);
-    let common = Common(counts);
+    count_options(&command, &mut counts);
+    let common = CommonOptions(counts);
     let mut text = "## Options for all commands\n\n".to_owned();
-    text.push_str(&list(options(&command)));
+    text.push_str(&format_arguments(options(&command)));
     text.push_str("\n## Common options\n\n");
     text.push_str(&common.list(&command));
     for (group, names) in help::GROUPS {
         write!(text, "\n## {group}\n").unwrap();
         for name in names {
             let command = command.find_subcommand(name).unwrap();
-            entry(command, name, &common, &mut text);
+            write_command(command, name, &common, &mut text);
         }
     }
     text
 }
 
 /// The number of commands that have each option, keyed by its ID and help text.
-struct Common(BTreeMap<(String, String), usize>);
+struct CommonOptions(BTreeMap<(String, String), usize>);
 
-impl Common {
-    fn has(&self, option: &Arg) -> bool {
-        self.0.get(&key(option)).is_some_and(|count| *count >= MANY)
+impl CommonOptions {
+    fn contains(&self, option: &Arg) -> bool {
+        self.0.get(&option_key(option)).is_some_and(|count| *count >= MIN_COMMON_USES)
     }
 
     /// Formats all common options, each as defined by the first command that has it.
     fn list(&self, command: &Command) -> String {
-        fn find<'c>(command: &'c Command, by_key: &mut BTreeMap<(String, String), &'c Arg>) {
-            for command in commands(command) {
+        fn collect_options<'c>(command: &'c Command, by_key: &mut BTreeMap<(String, String), &'c Arg>) {
+            for command in visible_subcommands(command) {
                 for option in options(command) {
-                    by_key.entry(key(option)).or_insert(option);
+                    by_key.entry(option_key(option)).or_insert(option);
                 }
-                find(command, by_key);
+                collect_options(command, by_key);
             }
         }
         let mut by_key = BTreeMap::new();
-        find(command, &mut by_key);
-        list(by_key.into_values().filter(|option| self.has(option)))
+        collect_options(command, &mut by_key);
+        format_arguments(by_key.into_values().filter(|option| self.contains(option)))
     }
 }
 
-fn key(option: &Arg) -> (String, String) {
+fn option_key(option: &Arg) -> (String, String) {
     let help_text = option.get_help().map(ToString::to_string);
     (option.get_id().to_string(), help_text.unwrap_or_default())
 }
 
-fn count(command: &Command, counts: &mut BTreeMap<(String, String), usize>) {
-    for command in commands(command) {
+fn count_options(command: &Command, counts: &mut BTreeMap<(String, String), usize>) {
+    for command in visible_subcommands(command) {
         for option in options(command) {
-            *counts.entry(key(option)).or_default() += 1;
+            *counts.entry(option_key(option)).or_default() += 1;
         }
-        count(command, counts);
+        count_options(command, counts);
     }
 }
 
-fn commands(command: &Command) -> impl Iterator<Item = &Command> {
+fn visible_subcommands(command: &Command) -> impl Iterator<Item = &Command> {
     let visible = command.get_subcommands().filter(|subcommand| !subcommand.is_hide_set());
     visible.filter(|subcommand| subcommand.get_name() != "help")
 }
 
 fn options(command: &Command) -> impl Iterator<Item = &Arg> {
-    let all = command.get_arguments().filter(|argument| is_told(argument));
+    let all = command.get_arguments().filter(|argument| is_documented(argument));
     all.filter(|argument| !argument.is_positional())
 }
 
-fn is_told(argument: &Arg) -> bool {
+fn is_documented(argument: &Arg) -> bool {
     !argument.is_hide_set() && !["help", "version"].contains(&argument.get_id().as_str())
 }
 
 /// Appends the reference for `command` and its subcommands to `text`.
-fn entry(command: &Command, path: &str, common: &Common, text: &mut String) {
+fn write_command(command: &Command, path: &str, common: &CommonOptions, text: &mut String) {
     let about = command.get_about().map(ToString::to_string);
     let about = about.unwrap_or_default();
-    let arguments = command.get_arguments().filter(|argument| is_told(argument));
+    let arguments = command.get_arguments().filter(|argument| is_documented(argument));
     // An alias does not repeat the arguments of its target.
     let arguments = arguments.filter(|_| !about.starts_with("Alias for "));
-    let (shared, own): (Vec<_>, Vec<_>) = arguments.partition(|argument| common.has(argument));
+    let (shared, own): (Vec<_>, Vec<_>) = arguments.partition(|argument| common.contains(argument));
     write!(text, "\n### hafleet {path}\n\n").unwrap();
     if !own.is_empty() || !shared.is_empty() {
         let usage = command.clone().render_usage().to_string();
@@ -160,7 +160,7 @@ fn entry(command: &Command, path: &str, common: &Common, text: &mut String) {
     }
     text.push('\n');
     if !own.is_empty() || !shared.is_empty() {
-        write!(text, "\n{}", list(own.into_iter())).unwrap();
+        write!(text, "\n{}", format_arguments(own.into_iter())).unwrap();
     }
     if !shared.is_empty() {
         let names = shared.iter().filter_map(|option| option.get_long());
@@ -173,14 +173,14 @@ fn entry(command: &Command, path: &str, common: &Common, text: &mut String) {
     if !examples.is_empty() && !about.starts_with("Alias for ") {
         writeln!(text, "- Examples: {}", examples.join(", ")).unwrap();
     }
-    for subcommand in commands(command) {
+    for subcommand in visible_subcommands(command) {
         let path = format!("{path} {}", subcommand.get_name());
-        entry(subcommand, &path, common, text);
+        write_command(subcommand, &path, common, text);
     }
 }
 
 /// Formats `arguments` as a Markdown list.
-fn list<'a>(arguments: impl Iterator<Item = &'a Arg>) -> String {
+fn format_arguments<'a>(arguments: impl Iterator<Item = &'a Arg>) -> String {
     let mut text = String::new();
     for argument in arguments {
         let name = argument.to_string();

@@ -15,13 +15,13 @@ use crate::print::{self, Printer};
 use crate::systemd;
 
 /// The time that an exiting agent waits for its final error to be written, and for its threads to stop.
-const LAST_WORDS: Duration = Duration::from_secs(1);
+const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Runs the agent until it is stopped, or only validates its setup.
 pub(crate) fn run(args: &AgentArgs, printer: Printer) -> ExitCode {
-    memory::keep_little();
+    memory::reexec_with_tuned_malloc();
     if args.check
-        && let Some(exit_code) = check_as_its_user()
+        && let Some(exit_code) = check_as_service_user()
     {
         return exit_code;
     }
@@ -32,10 +32,10 @@ pub(crate) fn run(args: &AgentArgs, printer: Printer) -> ExitCode {
             // Writing to stderr blocks if nothing reads it, but the agent must still exit so that it can be restarted.
             let (sender, receiver) = mpsc::channel();
             thread::spawn(move || {
-                printer.failure(&failure);
+                printer.print_failure(&failure);
                 let _ = sender.send(());
             });
-            let _ = receiver.recv_timeout(LAST_WORDS);
+            let _ = receiver.recv_timeout(SHUTDOWN_TIMEOUT);
             exit
         }
     }
@@ -43,15 +43,15 @@ pub(crate) fn run(args: &AgentArgs, printer: Printer) -> ExitCode {
 
 /// Reruns `--check` as the user of the agent's unit, because root can read files that this user cannot. Returns `None`
 /// if the caller is not root, the unit has no other user, or the command cannot be run.
-fn check_as_its_user() -> Option<ExitCode> {
-    if !rustix::process::geteuid().is_root() || !systemd::is_there() {
+fn check_as_service_user() -> Option<ExitCode> {
+    if !rustix::process::geteuid().is_root() || !systemd::is_booted() {
         return None;
     }
     let (user, group) = systemd::agent_user()?;
     // systemd would create the state directory before the first start.
-    let state_dir = Path::new("/var/lib").join(systemd::property(systemd::AGENT, "StateDirectory"));
-    if state_dir != Path::new("/var/lib/") && !state_dir.exists() && file::make_directory(&state_dir).is_ok() {
-        let _ = file::give(&state_dir, user, Some(group));
+    let state_dir = Path::new("/var/lib").join(systemd::property(systemd::AGENT_UNIT, "StateDirectory"));
+    if state_dir != Path::new("/var/lib/") && !state_dir.exists() && file::create_dir_all(&state_dir).is_ok() {
+        let _ = file::change_owner(&state_dir, user, Some(group));
     }
     let mut command = Command::new("/proc/self/exe");
     command.args(std::env::args_os().skip(1));
@@ -79,6 +79,6 @@ fn start(args: &AgentArgs) -> Result<(), Failure> {
         ));
     }
     let result = runtime.block_on(hafleet_agent::run(config, crate::FEATURES));
-    runtime.shutdown_timeout(LAST_WORDS);
+    runtime.shutdown_timeout(SHUTDOWN_TIMEOUT);
     result.map_err(|error| Failure::new(Exit::Failed, error))
 }

@@ -1,20 +1,20 @@
 //! `hafleet apply` and `hafleet rollback`: write a spec revision, and optionally wait for every node to apply it.
 
-use hafleet_api::failure::findings;
+use hafleet_api::failure::diagnostics;
 use hafleet_api::v1;
 use hafleet_model::Revision;
-use hafleet_model::spec::Finding;
+use hafleet_model::spec::Diagnostic;
 use tonic::Status;
 
-use super::following::Following;
+use super::write_watcher::WriteWatcher;
 use super::rollout::waves;
-use super::{explain, losses, rollout};
+use super::{trace, client_impact, rollout};
 use crate::args::ApplyArgs;
-use crate::client::{self, Client, answer};
+use crate::client::{self, Client, into_message};
 use crate::failure::{Exit, Failure};
 use crate::options::{Target, WriteArgs};
 use crate::print::{self, Printer};
-use crate::question;
+use crate::prompt;
 use crate::spec_file::SpecFile;
 
 /// Applies a spec file. A haproxy.cfg inherits settings from the current spec, so its write fails if that spec changes
@@ -26,55 +26,55 @@ pub(crate) async fn apply(
 ) -> Result<(), Failure> {
     let mut file = SpecFile::read(&args.files)?;
     let mut loaded = file.load()?;
-    let files = file.contents(&loaded)?;
+    let files = file.read_referenced_files(&loaded)?;
     let mut client = Client::connect(target).await?;
-    let base_revision = file.keep_names(&mut client).await?;
+    let base_revision = file.inherit_fleet_settings(&mut client).await?;
     if base_revision.is_some() {
         loaded = file.load()?;
     }
     let has_rollout = loaded.spec.rollout.is_some();
     if !args.write.consent.yes {
-        let warning = losses::of_spec(&mut client, |_| loaded.spec).await;
-        args.write.consent.ask(warning, printer)?;
+        let warning = client_impact::for_spec_change(&mut client, |_| loaded.spec).await;
+        args.write.consent.confirm(warning, printer)?;
     }
     let expected = args.write.expect.map(|revision| revision.to_string());
-    if args.trial.is_wanted() {
+    if args.trial.is_requested() {
         let expected = expected.or(base_revision).unwrap_or_default();
         return rollout::start(client, (&file, files), expected, args, printer).await;
     }
-    let watcher = Following::prepare(&mut client, &args.write).await?;
+    let watcher = WriteWatcher::prepare(&mut client, &args.write).await?;
     let mut request = v1::ApplySpecRequest {
         spec: file.text.clone(),
         expected_revision: expected.or(base_revision).unwrap_or_default(),
         comment: args.write.comment.clone(),
         force_without_majority: args.write.force_without_majority,
-        spent: client::spent(),
+        spent: client::elapsed_since_start(),
         files,
         without_tests: args.without_tests,
         ..v1::ApplySpecRequest::default()
     };
     args.waves.add_to(&mut request, &args.write);
     let seen_revision = watcher.as_ref().filter(|_| !args.waves.overwrite);
-    let seen_revision = seen_revision.map(|watcher| watcher.seen_revision.as_str());
-    let response = waves::apply_in_turn(&mut client, request, seen_revision, args.write.wait).await;
-    let response = response.map_err(|status| refused(&file, &status))?;
-    warn(&response.warnings, &file);
+    let seen_revision = seen_revision.map(|watcher| watcher.base_revision.as_str());
+    let response = waves::apply_queued(&mut client, request, seen_revision, args.write.wait).await;
+    let response = response.map_err(|status| apply_failure(&file, &status))?;
+    print_warnings(&response.warnings, &file);
     if response.rollout.is_some() {
         return waves::finish(&mut client, &response, &args.write, printer).await;
     }
-    waves::recommend(has_rollout, &response);
+    waves::suggest_rollouts(has_rollout, &response);
     finish(client, &response, &args.write, watcher, printer).await
 }
 
 /// Converts a rejected write of `file` to an error, with a hint if a routing test failed.
-pub(super) fn refused(file: &SpecFile, status: &Status) -> Failure {
-    past_tests(file.refused(status), status)
+pub(super) fn apply_failure(file: &SpecFile, status: &Status) -> Failure {
+    with_skip_tests_hint(file.rpc_failure(status), status)
 }
 
 /// Adds the `--without-tests` hint to `failure` if `status` reports a failed routing test.
-pub(super) fn past_tests(failure: Failure, status: &Status) -> Failure {
-    let is_test = |diagnostic: &Finding| diagnostic.path.starts_with("tests[");
-    match findings(status).iter().any(is_test) {
+pub(super) fn with_skip_tests_hint(failure: Failure, status: &Status) -> Failure {
+    let is_test = |diagnostic: &Diagnostic| diagnostic.path.starts_with("tests[");
+    match diagnostics(status).iter().any(is_test) {
         true => Failure::new(
             failure.exit,
             format_args!("{failure}\npass --without-tests to apply it anyway"),
@@ -100,12 +100,12 @@ pub(crate) async fn rollback(
     let (revision, description) = match revision {
         Some(revision) => (revision.to_string(), None),
         None => {
-            let (revision, description) = before_newest(&mut client).await?;
+            let (revision, description) = previous_revision(&mut client).await?;
             (revision, Some(description))
         }
     };
-    agree(&mut client, &revision, description, write, printer).await?;
-    let watcher = Following::prepare(&mut client, write).await?;
+    confirm_rollback(&mut client, &revision, description, write, printer).await?;
+    let watcher = WriteWatcher::prepare(&mut client, write).await?;
     let request = client.request(v1::RollbackSpecRequest {
         revision,
         expected_revision: write
@@ -114,11 +114,11 @@ pub(crate) async fn rollback(
             .unwrap_or_default(),
         comment: write.comment.clone(),
         force_without_majority: write.force_without_majority,
-        spent: client::spent(),
+        spent: client::elapsed_since_start(),
     });
-    let response = answer(client.admin.rollback_spec(request).await)?;
+    let response = into_message(client.admin.rollback_spec(request).await)?;
     for warning in &response.warnings {
-        print::note(&format!("{} (warning)", Finding::from(warning.clone())));
+        print::note(&format!("{} (warning)", Diagnostic::from(warning.clone())));
     }
     finish(client, &response, write, watcher, printer).await
 }
@@ -132,16 +132,16 @@ async fn abort_only(
 ) -> Result<(), Failure> {
     let author = canary.provenance.clone().unwrap_or_default().author;
     if !write.consent.yes {
-        if !printer.can_ask() {
+        if !printer.can_prompt() {
             return Err(Failure::invalid(format_args!(
                 "a rollout by {author} is in progress. Abort it with --yes or `hafleet rollout \
                  abort`, or specify the revision to restore"
             )));
         }
-        question::confirm(&format!("Abort the rollout by {author}?"))?;
+        prompt::confirm(&format!("Abort the rollout by {author}?"))?;
     }
     let request = client.request(v1::GetSpecRequest::default());
-    let current = answer(client.admin.get_spec(request).await)?.revision;
+    let current = into_message(client.admin.get_spec(request).await)?.revision;
     let revision = current.clone().unwrap_or_default().revision;
     if let Some(expected) = write.expect.filter(|expected| expected.to_string() != revision) {
         let message = format!("the current revision is {revision}, not {expected}");
@@ -152,7 +152,7 @@ async fn abort_only(
         comment: write.comment.clone(),
         force_without_majority: write.force_without_majority,
     });
-    let aborted = answer(client.admin.abort_rollout(request).await)?;
+    let aborted = into_message(client.admin.abort_rollout(request).await)?;
     let response = v1::WriteSpecResponse {
         revision: current,
         stored_by: aborted.stored_by,
@@ -161,18 +161,18 @@ async fn abort_only(
         unchanged: true,
         ..v1::WriteSpecResponse::default()
     };
-    printer.answer(&response, |_| {
+    printer.print(&response, |_| {
         format!("aborted the rollout by {author}; the fleet stays at revision {revision}")
     })?;
     if let Some(wait) = write.wait {
         rollout::wait_for_rollback(client, canary, wait).await?;
     }
-    committed(&response, write)
+    ensure_committed(&response, write)
 }
 
 /// Prompts if the rollback would affect clients, or if the user gave no revision, in which case `description` describes
 /// the default. After an earlier rollback, the previous revision may be the bad one.
-async fn agree(
+async fn confirm_rollback(
     client: &mut Client,
     revision: &str,
     description: Option<String>,
@@ -182,28 +182,28 @@ async fn agree(
     if write.consent.yes {
         return Ok(());
     }
-    let restored = losses::spec_at(client, revision).await;
+    let restored = client_impact::fetch_parsed_spec(client, revision).await;
     let warning = match restored {
-        Some(restored) => losses::of_spec(client, |_| restored).await,
+        Some(restored) => client_impact::for_spec_change(client, |_| restored).await,
         None => None,
     };
     let Some(description) = description else {
-        return write.consent.ask(warning, printer);
+        return write.consent.confirm(warning, printer);
     };
-    if !printer.can_ask() {
+    if !printer.can_prompt() {
         return Err(Failure::invalid(format_args!(
             "specify a revision: {description}. To restore it: hafleet rollback {revision}"
         )));
     }
     print::note(&description);
     warning.iter().for_each(|warning| print::note(warning));
-    question::confirm(&format!("Roll back to {revision}?"))
+    prompt::confirm(&format!("Roll back to {revision}?"))
 }
 
 /// Returns the parent of the current revision, and a description with its author and comment.
-async fn before_newest(client: &mut Client) -> Result<(String, String), Failure> {
+async fn previous_revision(client: &mut Client) -> Result<(String, String), Failure> {
     let request = client.request(v1::GetSpecRequest::default());
-    let current = answer(client.admin.get_spec(request).await)?;
+    let current = into_message(client.admin.get_spec(request).await)?;
     let current = current.revision.unwrap_or_default();
     if current.parent.is_empty() {
         return Err(Failure::invalid(format_args!(
@@ -214,11 +214,11 @@ async fn before_newest(client: &mut Client) -> Result<(String, String), Failure>
     let request = client.request(v1::GetSpecRequest {
         revision: current.parent.clone(),
     });
-    let previous = answer(client.admin.get_spec(request).await)?;
+    let previous = into_message(client.admin.get_spec(request).await)?;
     let previous = previous.revision.unwrap_or_default();
     let comment = match previous.comment.as_str() {
         "" => String::new(),
-        comment => format!(": {}", print::within_line(comment)),
+        comment => format!(": {}", print::sanitize_line(comment)),
     };
     let description = format!(
         "the revision before {} is {}, by {}{comment}",
@@ -228,10 +228,10 @@ async fn before_newest(client: &mut Client) -> Result<(String, String), Failure>
 }
 
 /// Prints `warnings` with their locations in `file`.
-pub(super) fn warn(warnings: &[v1::Finding], file: &SpecFile) {
+pub(super) fn print_warnings(warnings: &[v1::Finding], file: &SpecFile) {
     for warning in warnings {
-        let warning = Finding::from(warning.clone());
-        print::note(&format!("{} (warning)", file.told(&warning)));
+        let warning = Diagnostic::from(warning.clone());
+        print::note(&format!("{} (warning)", file.format_diagnostic(&warning)));
     }
 }
 
@@ -240,15 +240,15 @@ pub(crate) async fn finish(
     mut client: Client,
     response: &v1::WriteSpecResponse,
     write: &WriteArgs,
-    watcher: Option<Following>,
+    watcher: Option<WriteWatcher>,
     printer: Printer,
 ) -> Result<(), Failure> {
-    printer.answer(response, for_people)?;
+    printer.print(response, format_write)?;
     if let Some(watcher) = watcher {
         let result = watcher.watch(&mut client, response, write).await;
         if write.explain {
             let revision = response.revision.clone().unwrap_or_default().revision;
-            explain::show(&mut client, &revision, printer).await?;
+            trace::show(&mut client, &revision, printer).await?;
         }
         let is_change_failure = |failure: &Failure| failure.exit == Exit::Failed;
         if result.as_ref().is_err_and(is_change_failure) {
@@ -258,16 +258,16 @@ pub(crate) async fn finish(
         }
         match result {
             Err(failure) if write.rollback_on_failure && is_change_failure(&failure) => {
-                return Err(go_back(&mut client, response, failure).await);
+                return Err(roll_back_failed_write(&mut client, response, failure).await);
             }
-            Err(failure) if is_change_failure(&failure) => return Err(with_way_back(&failure, response)),
+            Err(failure) if is_change_failure(&failure) => return Err(with_rollback_hint(&failure, response)),
             result => result?,
         }
     }
-    committed(response, write)
+    ensure_committed(response, write)
 }
 
-fn committed(response: &v1::WriteSpecResponse, write: &WriteArgs) -> Result<(), Failure> {
+fn ensure_committed(response: &v1::WriteSpecResponse, write: &WriteArgs) -> Result<(), Failure> {
     if response.committed {
         return Ok(());
     }
@@ -279,7 +279,7 @@ fn committed(response: &v1::WriteSpecResponse, write: &WriteArgs) -> Result<(), 
 }
 
 /// Adds the command that rolls back the write in `response` to `failure`.
-fn with_way_back(failure: &Failure, response: &v1::WriteSpecResponse) -> Failure {
+fn with_rollback_hint(failure: &Failure, response: &v1::WriteSpecResponse) -> Failure {
     let parent = response
         .revision
         .as_ref()
@@ -292,7 +292,7 @@ fn with_way_back(failure: &Failure, response: &v1::WriteSpecResponse) -> Failure
 }
 
 /// Rolls back the write in `response`, unless a newer revision exists, and adds the outcome to `failure`.
-async fn go_back(
+async fn roll_back_failed_write(
     client: &mut Client,
     response: &v1::WriteSpecResponse,
     failure: Failure,
@@ -311,7 +311,7 @@ async fn go_back(
         force_without_majority: false,
         spent: None,
     });
-    let outcome = match answer(client.admin.rollback_spec(request).await) {
+    let outcome = match into_message(client.admin.rollback_spec(request).await) {
         Ok(restored) => {
             let restored = restored.revision.unwrap_or_default().revision;
             format!("rolled back to {}, as revision {restored}", failed.parent)
@@ -321,7 +321,7 @@ async fn go_back(
     Failure::new(failure.exit, format!("{failure}\n{outcome}"))
 }
 
-fn for_people(response: &v1::WriteSpecResponse) -> String {
+fn format_write(response: &v1::WriteSpecResponse) -> String {
     let revision = response.revision.clone().unwrap_or_default().revision;
     if response.unchanged {
         return format!("revision {revision} already matches this spec; nothing was written");

@@ -4,7 +4,7 @@ use hafleet_api::v1::audit_record::Outcome;
 use hafleet_api::v1::{self};
 
 use crate::args::AuditArgs;
-use crate::client::{Client, answer};
+use crate::client::{Client, into_message};
 use crate::failure::Failure;
 use crate::options::Target;
 use crate::print::{self, Printer, Tone, plain};
@@ -20,11 +20,11 @@ pub(crate) async fn run(
         limit: args.limit,
         this_node_only: args.this_node,
     });
-    let response = answer(client.admin.list_audit(request).await)?;
-    printer.answer(&response, whole)
+    let response = into_message(client.admin.list_audit(request).await)?;
+    printer.print(&response, format_records)
 }
 
-fn whole(response: &v1::ListAuditResponse) -> String {
+fn format_records(response: &v1::ListAuditResponse) -> String {
     let mut text = if response.records.is_empty() {
         "no changes or denied requests since the agents started".to_owned()
     } else {

@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, HashMap};
 use hafleet_query::overview::NodeView;
 use serde::Serialize;
 
-use super::servers;
+use super::server_list;
 use crate::failure::Failure;
 use crate::options::Target;
 use crate::print::{self, Printer, Tone, plain};
@@ -25,12 +25,12 @@ struct BackendState {
 
 /// Lists the backends of all load balancers.
 pub(super) async fn list(target: &Target, printer: Printer) -> Result<(), Failure> {
-    let overview = servers::overview(target).await?;
-    let states: Vec<_> = overview.nodes.iter().flat_map(states_of).collect();
-    printer.answer(&states, |states| table(states, overview.nodes.len()))
+    let overview = server_list::overview(target).await?;
+    let states: Vec<_> = overview.nodes.iter().flat_map(backend_states).collect();
+    printer.print(&states, |states| table(states, overview.nodes.len()))
 }
 
-fn states_of(node: &NodeView) -> Vec<BackendState> {
+fn backend_states(node: &NodeView) -> Vec<BackendState> {
     let mut counts: HashMap<&str, (usize, usize)> = HashMap::new();
     for server in &node.servers {
         let (total, up) = counts.entry(server.backend.as_str()).or_default();
@@ -87,7 +87,7 @@ fn table(states: &[BackendState], node_count: usize) -> String {
                 .collect();
             let seen_by = match nodes.len() == node_count {
                 true => "all".to_owned(),
-                false => print::named(&nodes),
+                false => print::truncated_list(&nodes),
             };
             vec![
                 plain(backend),
@@ -126,7 +126,7 @@ mod tests {
     }
 
     fn rows(nodes: &[NodeView]) -> Vec<String> {
-        let states: Vec<_> = nodes.iter().flat_map(states_of).collect();
+        let states: Vec<_> = nodes.iter().flat_map(backend_states).collect();
         let text = table(&states, nodes.len());
         let rows = text.lines().skip(1);
         rows.map(|row| row.split_whitespace().collect::<Vec<_>>().join(" "))

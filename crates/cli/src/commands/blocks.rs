@@ -5,17 +5,17 @@ use std::net::IpAddr;
 use clap::{Args, Subcommand};
 use hafleet_api::convert::duration;
 use hafleet_api::v1;
-use hafleet_kit::words::span;
+use hafleet_kit::display::format_seconds;
 use hafleet_model::spec::{Network, parse_networks};
 use jiff::Timestamp;
 use tonic::{Code, Status};
 
-use super::overrides::until_words;
-use super::spec::time_words;
-use crate::client::{Client, answer};
+use super::overrides::format_expiry_countdown;
+use super::spec::format_timestamp;
+use crate::client::{Client, into_message};
 use crate::failure::{Exit, Failure};
-use crate::options::{Expiry, SmallWriteArgs, Target, expiry};
-use crate::print::{self, Printer, Tone, named, note, plain};
+use crate::options::{Expiry, BasicWriteArgs, Target, expiry};
+use crate::print::{self, Printer, Tone, truncated_list, note, plain};
 
 /// Options of `block`.
 #[derive(Debug, Args)]
@@ -64,8 +64,8 @@ pub(crate) enum BlocklistCommand {
 #[derive(Debug, Default, Args)]
 pub(crate) struct BlockArgs {
     /// Addresses, CIDRs or ranges, such as 203.0.113.0/24 or 203.0.113.7-203.0.113.9. An IPv6 address blocks its /64
-    #[arg(required = true, value_name = "NETWORK", value_parser = entry)]
-    pub networks: Vec<Entry>,
+    #[arg(required = true, value_name = "NETWORK", value_parser = parse_network_arg)]
+    pub networks: Vec<NetworkArg>,
     /// Unblock after this time, such as 1h or 30d; `forever` blocks indefinitely
     #[arg(long = "for", value_parser = expiry, value_name = "DURATION", default_value = "1d")]
     pub lasting: Expiry,
@@ -74,26 +74,26 @@ pub(crate) struct BlockArgs {
     pub force: bool,
     /// Write options.
     #[command(flatten)]
-    pub write: SmallWriteArgs,
+    pub write: BasicWriteArgs,
 }
 
 /// Options of `block remove`.
 #[derive(Debug, Args)]
 pub(crate) struct UnblockArgs {
     /// Addresses, CIDRs or ranges to unblock
-    #[arg(required = true, value_name = "NETWORK", value_parser = entry)]
-    pub networks: Vec<Entry>,
+    #[arg(required = true, value_name = "NETWORK", value_parser = parse_network_arg)]
+    pub networks: Vec<NetworkArg>,
     /// Write options.
     #[command(flatten)]
-    pub write: SmallWriteArgs,
+    pub write: BasicWriteArgs,
 }
 
 /// The CIDRs that one address, CIDR or range argument expands to.
 #[derive(Debug, Clone)]
-pub(crate) struct Entry(Vec<Network>);
+pub(crate) struct NetworkArg(Vec<Network>);
 
-fn entry(text: &str) -> Result<Entry, hafleet_model::TextError> {
-    parse_networks(text).map(Entry)
+fn parse_network_arg(text: &str) -> Result<NetworkArg, hafleet_model::ParseValueError> {
+    parse_networks(text).map(NetworkArg)
 }
 
 pub(crate) async fn run(
@@ -112,20 +112,20 @@ async fn block(args: &BlockArgs, target: &Target, printer: Printer) -> Result<()
     let (write, Expiry(ttl)) = (&args.write, args.lasting);
     let mut client = Client::connect(target).await?;
     let request = client.request(v1::BlockNetworksRequest {
-        networks: texts(&args.networks),
+        networks: cidr_strings(&args.networks),
         lasting: ttl.map(duration),
         comment: write.comment.clone(),
         force: args.force,
         force_without_majority: write.force_without_majority,
-        caller_address: seat().map(|address| address.to_string()).unwrap_or_default(),
+        caller_address: ssh_client_address().map(|address| address.to_string()).unwrap_or_default(),
     });
     let response = client.admin.block_networks(request).await;
-    let response = response.map_err(refused)?.into_inner();
+    let response = response.map_err(rpc_failure)?.into_inner();
     let expiry_text = match ttl {
-        Some(ttl) => format!("for {}", span(ttl.as_secs())),
+        Some(ttl) => format!("for {}", format_seconds(ttl.as_secs())),
         None => "indefinitely".to_owned(),
     };
-    let summary = format!("blocked {} {expiry_text}", named(&texts(&args.networks)));
+    let summary = format!("blocked {} {expiry_text}", truncated_list(&cidr_strings(&args.networks)));
     finish(&response, &summary, write, printer)
 }
 
@@ -133,37 +133,37 @@ async fn unblock(args: &UnblockArgs, target: &Target, printer: Printer) -> Resul
     let write = &args.write;
     let mut client = Client::connect(target).await?;
     let request = client.request(v1::UnblockNetworksRequest {
-        networks: texts(&args.networks),
+        networks: cidr_strings(&args.networks),
         comment: write.comment.clone(),
         force_without_majority: write.force_without_majority,
     });
     let response = client.admin.unblock_networks(request).await;
-    let response = response.map_err(refused)?.into_inner();
-    let summary = format!("unblocked {}", named(&texts(&args.networks)));
+    let response = response.map_err(rpc_failure)?.into_inner();
+    let summary = format!("unblocked {}", truncated_list(&cidr_strings(&args.networks)));
     finish(&response, &summary, write, printer)
 }
 
 async fn list(target: &Target, printer: Printer) -> Result<(), Failure> {
     let mut client = Client::connect(target).await?;
     let request = client.request(v1::ListBlocksRequest::default());
-    let list = answer(client.admin.list_blocks(request).await)?;
-    printer.answer(&list, |list| for_people(list, Timestamp::now()))
+    let list = into_message(client.admin.list_blocks(request).await)?;
+    printer.print(&list, |list| format_blocklist(list, Timestamp::now()))
 }
 
-fn texts(entries: &[Entry]) -> Vec<String> {
+fn cidr_strings(entries: &[NetworkArg]) -> Vec<String> {
     let networks = entries.iter().flat_map(|entry| &entry.0);
     networks
-        .map(|network| network.of_client().to_string())
+        .map(|network| network.widen_to_client().to_string())
         .collect()
 }
 
 /// Returns the user's own address if the command runs in an SSH session, so that the agent can prevent a lockout.
-fn seat() -> Option<IpAddr> {
+fn ssh_client_address() -> Option<IpAddr> {
     let connection = std::env::var("SSH_CONNECTION").ok()?;
     connection.split(' ').next()?.parse().ok()
 }
 
-fn refused(status: Status) -> Failure {
+fn rpc_failure(status: Status) -> Failure {
     match status.code() {
         Code::Unimplemented => Failure::new(
             Exit::Refused,
@@ -177,23 +177,23 @@ fn refused(status: Status) -> Failure {
 fn finish(
     response: &v1::WriteBlocksResponse,
     summary: &str,
-    write: &SmallWriteArgs,
+    write: &BasicWriteArgs,
     printer: Printer,
 ) -> Result<(), Failure> {
     let (pending, applied): (Vec<_>, Vec<_>) = response
         .nodes
         .iter()
-        .partition(|node| lack(node, response).is_some());
-    printer.answer(response, |_| {
+        .partition(|node| pending_reason(node, response).is_some());
+    printer.print(response, |_| {
         let applied: Vec<_> = applied.iter().map(|node| node.node_id.clone()).collect();
         match (applied.is_empty(), response.unchanged) {
             (_, true) => format!("already {summary}; nothing was written"),
             (true, false) => format!("{summary}, but no load balancer has applied the change yet"),
-            (false, false) => format!("{summary} on {}", named(&applied)),
+            (false, false) => format!("{summary} on {}", truncated_list(&applied)),
         }
     })?;
     let describe = |node: &&v1::BlocksOnNode| {
-        let reason = lack(node, response).unwrap_or_default();
+        let reason = pending_reason(node, response).unwrap_or_default();
         format!("not applied on {}: {reason}", node.node_id)
     };
     let (live, unreachable): (Vec<_>, Vec<_>) = pending.iter().partition(|node| node.live);
@@ -211,7 +211,7 @@ fn finish(
 }
 
 /// Returns the reason that `node` has not applied the write, or `None` if it has.
-fn lack(node: &v1::BlocksOnNode, response: &v1::WriteBlocksResponse) -> Option<String> {
+fn pending_reason(node: &v1::BlocksOnNode, response: &v1::WriteBlocksResponse) -> Option<String> {
     let revision = |text: &str| text.parse::<hafleet_model::Revision>().ok();
     let desired = response.revision.as_ref();
     let desired = desired.and_then(|desired| revision(&desired.revision));
@@ -222,14 +222,14 @@ fn lack(node: &v1::BlocksOnNode, response: &v1::WriteBlocksResponse) -> Option<S
     }
 }
 
-fn for_people(list: &v1::ListBlocksResponse, now: Timestamp) -> String {
+fn format_blocklist(list: &v1::ListBlocksResponse, now: Timestamp) -> String {
     let rows = list.networks.iter().map(|blocked| {
         let provenance = blocked.provenance.clone().unwrap_or_default();
         vec![
             (blocked.network.clone(), Tone::Warning),
             plain(provenance.author),
-            plain(time_words(provenance.since.as_ref())),
-            plain(until_words(provenance.until.as_ref(), now)),
+            plain(format_timestamp(provenance.since.as_ref())),
+            plain(format_expiry_countdown(provenance.until.as_ref(), now)),
             plain(blocked.refused.to_string()),
             plain(provenance.comment),
         ]
@@ -243,7 +243,7 @@ fn for_people(list: &v1::ListBlocksResponse, now: Timestamp) -> String {
         parts.push(print::table(&header, rows));
         let since = list.nodes.iter().filter_map(|node| node.counted_since);
         if let Some(since) = since.max_by_key(|since| since.seconds) {
-            let since = time_words(Some(&since));
+            let since = format_timestamp(Some(&since));
             parts.push(format!(
                 "denied requests are counted across all load balancers since {since}"
             ));
@@ -257,7 +257,7 @@ fn for_people(list: &v1::ListBlocksResponse, now: Timestamp) -> String {
     }
     if !list.conflicts.is_empty() {
         let conflicts = list.conflicts.iter().map(|conflict| {
-            let comment = print::within_line(&conflict.comment);
+            let comment = print::sanitize_line(&conflict.comment);
             format!("  {} by {} ({comment})", conflict.revision, conflict.author)
         });
         let conflicts: Vec<_> = conflicts.collect();
@@ -287,11 +287,11 @@ mod tests {
             problem: problem.into(),
             ..Default::default()
         };
-        assert_eq!(lack(&node("3.10", ""), &response), None);
-        assert_eq!(lack(&node("3.11", ""), &response), None);
-        assert!(lack(&node("3.9", ""), &response).is_some());
-        assert!(lack(&node("", ""), &response).is_some());
-        assert_eq!(lack(&node("3.10", "no"), &response).as_deref(), Some("no"));
+        assert_eq!(pending_reason(&node("3.10", ""), &response), None);
+        assert_eq!(pending_reason(&node("3.11", ""), &response), None);
+        assert!(pending_reason(&node("3.9", ""), &response).is_some());
+        assert!(pending_reason(&node("", ""), &response).is_some());
+        assert_eq!(pending_reason(&node("3.10", "no"), &response).as_deref(), Some("no"));
     }
 
     #[test]
@@ -309,7 +309,7 @@ mod tests {
             }],
             ..Default::default()
         };
-        let text = for_people(&list, Timestamp::UNIX_EPOCH);
+        let text = format_blocklist(&list, Timestamp::UNIX_EPOCH);
         for expected in ["203.0.113.7", "1204", "lb2: it is old"] {
             assert!(text.contains(expected), "{expected:?} is not in\n{text}");
         }

@@ -4,18 +4,18 @@ use std::path::{Path, PathBuf};
 
 use hafleet_api::v1;
 use hafleet_identity::Bundle;
-use hafleet_identity::bundle::pem_of;
-use hafleet_model::ending::is_near;
+use hafleet_identity::bundle::convert_to_pem;
+use hafleet_model::expiry::is_near_expiry;
 use hafleet_model::secrets::{CertificateName, MAX_PEM_BYTES};
 use jiff::Timestamp;
 
 use super::{
-    certificate_issuers as issuers, certificate_orders as orders, read_at_most, read_bytes, secrets,
+    certificate_issuers as issuers, certificate_orders as orders, read_text_limited, read_bytes, secrets,
 };
 use crate::args::CertificateCommand;
-use crate::client::{Client, answer};
+use crate::client::{Client, into_message};
 use crate::failure::Failure;
-use crate::options::{SmallWriteArgs, Target};
+use crate::options::{BasicWriteArgs, Target};
 use crate::print::{self, Printer, Tone, plain};
 
 const MAX_PASSWORD_BYTES: usize = 4096;
@@ -37,7 +37,7 @@ pub(crate) async fn run(
             consent,
             write,
         } => {
-            let bundle = read(&files, password_file.as_deref())?;
+            let bundle = read_bundle(&files, password_file.as_deref())?;
             let message = v1::PutCertificateRequest {
                 name: name.to_string(),
                 pem: bundle.pem().expose().to_owned(),
@@ -47,10 +47,10 @@ pub(crate) async fn run(
             };
             let mut client = Client::connect(target).await?;
             if !consent.yes {
-                consent.ask(replacement(&mut client, &name, &bundle).await?, printer)?;
+                consent.confirm(replacement_warning(&mut client, &name, &bundle).await?, printer)?;
             }
             let request = client.request(message);
-            let response = answer(client.admin.put_certificate(request).await)?;
+            let response = into_message(client.admin.put_certificate(request).await)?;
             for warning in &response.warnings {
                 print::note(&format!("{name}: warning: {warning}"));
             }
@@ -64,7 +64,7 @@ pub(crate) async fn run(
         } => {
             let mut client = Client::connect(target).await?;
             if !consent.yes {
-                consent.ask(removal(&mut client, &name).await, printer)?;
+                consent.confirm(removal_warning(&mut client, &name).await, printer)?;
             }
             let request = client.request(v1::RemoveCertificateRequest {
                 name: name.to_string(),
@@ -72,15 +72,15 @@ pub(crate) async fn run(
                 comment: write.comment.clone(),
                 force_without_majority: write.force_without_majority,
             });
-            let response = answer(client.admin.remove_certificate(request).await)?;
+            let response = into_message(client.admin.remove_certificate(request).await)?;
             finish(&response, &name, &write, printer)
         }
         CertificateCommand::List => {
             let mut client = Client::connect(target).await?;
             let request = client.request(v1::ListCertificatesRequest {});
-            let mut list = answer(client.admin.list_certificates(request).await)?;
+            let mut list = into_message(client.admin.list_certificates(request).await)?;
             list.orders = orders::list(&mut client).await;
-            printer.answer(&list, list_for_people)
+            printer.print(&list, format_list)
         }
         CertificateCommand::Issuer(command) => issuers::run(command, target, printer).await,
         CertificateCommand::Renew { name, all, revoke } => {
@@ -94,13 +94,13 @@ pub(crate) async fn run(
         CertificateCommand::Show { name } => {
             let mut client = Client::connect(target).await?;
             let info = get(&mut client, &name).await?;
-            printer.answer(&info, show_for_people)
+            printer.print(&info, format_details)
         }
     }
 }
 
 /// Returns a warning if the certificate `name` is in use and `bundle` does not cover all of its domains.
-async fn replacement(
+async fn replacement_warning(
     client: &mut Client,
     name: &CertificateName,
     bundle: &Bundle,
@@ -110,13 +110,13 @@ async fn replacement(
     });
     let info = match client.admin.get_certificate(request).await {
         Err(status) if status.code() == tonic::Code::NotFound => return Ok(None),
-        result => answer(result)?,
+        result => into_message(result)?,
     };
     let names = info.certificate.unwrap_or_default().names;
     let uncovered = not_covered(names, &bundle.leaf().names);
     let affects_clients = !(uncovered.is_empty() || info.used_by.is_empty());
     Ok(affects_clients.then(|| {
-        let (uncovered, used_by) = (print::named(&uncovered), print::named(&info.used_by));
+        let (uncovered, used_by) = (print::truncated_list(&uncovered), print::truncated_list(&info.used_by));
         format!("{name} will no longer cover {uncovered}, but is used by {used_by}")
     }))
 }
@@ -131,12 +131,12 @@ fn not_covered(mut names: Vec<String>, covering: &[String]) -> Vec<String> {
 }
 
 /// Returns the warning for removing the certificate `name`.
-async fn removal(client: &mut Client, name: &CertificateName) -> String {
+async fn removal_warning(client: &mut Client, name: &CertificateName) -> String {
     let used_by = get(client, name).await.map(|info| info.used_by);
     let used_by = used_by.unwrap_or_default();
     let usage = match used_by.is_empty() {
         true => String::new(),
-        false => format!("; it is used by {}", print::named(&used_by)),
+        false => format!("; it is used by {}", print::truncated_list(&used_by)),
     };
     format!("{name} and its private key will be permanently deleted{usage}")
 }
@@ -144,19 +144,19 @@ async fn removal(client: &mut Client, name: &CertificateName) -> String {
 async fn get(client: &mut Client, name: &CertificateName) -> Result<v1::CertificateInfo, Failure> {
     let name = name.to_string();
     let request = client.request(v1::GetCertificateRequest { name });
-    answer(client.admin.get_certificate(request).await)
+    into_message(client.admin.get_certificate(request).await)
 }
 
 /// Reads `files` into a bundle. The bundle is assembled locally, so that a private key is only sent together with its
 /// certificate.
-fn read(files: &[PathBuf], password_file: Option<&Path>) -> Result<Bundle, Failure> {
-    let password = password_file.map(|file| read_at_most(file, MAX_PASSWORD_BYTES));
+fn read_bundle(files: &[PathBuf], password_file: Option<&Path>) -> Result<Bundle, Failure> {
+    let password = password_file.map(|file| read_text_limited(file, MAX_PASSWORD_BYTES));
     let password = password.transpose()?;
     let password = password
         .as_deref()
         .map(|read_pem| read_pem.lines().next().unwrap_or_default());
     let read_pem = |file: &PathBuf| {
-        pem_of(read_bytes(file, MAX_PEM_BYTES)?, password)
+        convert_to_pem(read_bytes(file, MAX_PEM_BYTES)?, password)
             .map_err(|error| Failure::invalid(format_args!("{}: {error}", file.display())))
     };
     let pems = files.iter().map(read_pem).collect::<Result<Vec<_>, _>>()?;
@@ -167,7 +167,7 @@ fn read(files: &[PathBuf], password_file: Option<&Path>) -> Result<Bundle, Failu
             .collect();
         Failure::invalid(format_args!("{}: {error}", names.join(", ")))
     })?;
-    for warning in bundle.left_out() {
+    for warning in bundle.omission_notes() {
         print::note(&warning);
     }
     Ok(bundle)
@@ -176,10 +176,10 @@ fn read(files: &[PathBuf], password_file: Option<&Path>) -> Result<Bundle, Failu
 fn finish(
     response: &v1::WriteCertificateResponse,
     name: &CertificateName,
-    write: &SmallWriteArgs,
+    write: &BasicWriteArgs,
     printer: Printer,
 ) -> Result<(), Failure> {
-    printer.answer(response, |response| write_for_people(response, name))?;
+    printer.print(response, |response| format_write(response, name))?;
     if response.committed {
         return Ok(());
     }
@@ -190,7 +190,7 @@ fn finish(
     )
 }
 
-fn write_for_people(response: &v1::WriteCertificateResponse, name: &CertificateName) -> String {
+fn format_write(response: &v1::WriteCertificateResponse, name: &CertificateName) -> String {
     if response.unchanged {
         return format!("{name} already matches this certificate; nothing was written");
     }
@@ -202,8 +202,8 @@ fn write_for_people(response: &v1::WriteCertificateResponse, name: &CertificateN
     )
 }
 
-fn list_for_people(list: &v1::ListCertificatesResponse) -> String {
-    let certificates = certificates_for_people(list);
+fn format_list(list: &v1::ListCertificatesResponse) -> String {
+    let certificates = format_certificates(list);
     let lost = list.conflicts.iter().map(|info| {
         let (revision, author, comment) = (&info.revision, &info.author, &info.comment);
         format!("\nlost in a write conflict and must be repeated: {revision} by {author}: {comment}")
@@ -211,7 +211,7 @@ fn list_for_people(list: &v1::ListCertificatesResponse) -> String {
     format!("{certificates}{}", lost.collect::<String>())
 }
 
-fn certificates_for_people(list: &v1::ListCertificatesResponse) -> String {
+fn format_certificates(list: &v1::ListCertificatesResponse) -> String {
     if !list.orders.is_empty() {
         return orders::table(list);
     }
@@ -225,7 +225,7 @@ fn certificates_for_people(list: &v1::ListCertificatesResponse) -> String {
 }
 
 fn row(info: &v1::CertificateInfo) -> Vec<(String, Tone)> {
-    let used_by = users(info);
+    let used_by = format_used_by(info);
     let Some(certificate) = &info.certificate else {
         let error = (info.error.clone(), Tone::Bad);
         return vec![
@@ -239,14 +239,14 @@ fn row(info: &v1::CertificateInfo) -> Vec<(String, Tone)> {
     let sha256: String = certificate.sha256.chars().take(16).collect();
     vec![
         plain(&info.name),
-        plain(names(certificate)),
-        expiry(certificate, Timestamp::now()),
+        plain(format_domains(certificate)),
+        format_expiry(certificate, Timestamp::now()),
         plain(sha256),
         plain(used_by),
     ]
 }
 
-pub(super) fn users(info: &v1::CertificateInfo) -> String {
+pub(super) fn format_used_by(info: &v1::CertificateInfo) -> String {
     match info.used_by.as_slice() {
         [] => "-".to_owned(),
         users => users.join(", "),
@@ -254,15 +254,15 @@ pub(super) fn users(info: &v1::CertificateInfo) -> String {
 }
 
 /// Formats the subject alternative names for a table cell, or the subject if there are none.
-pub(super) fn names(certificate: &v1::TrafficCertificate) -> String {
+pub(super) fn format_domains(certificate: &v1::TrafficCertificate) -> String {
     match certificate.names.as_slice() {
         [] => certificate.subject.clone(),
-        names => few(names),
+        names => abbreviate_names(names),
     }
 }
 
 /// Joins up to three names. A longer list is shortened to two names and a count.
-pub(super) fn few(names: &[String]) -> String {
+pub(super) fn abbreviate_names(names: &[String]) -> String {
     match names {
         [first, second, _, rest @ ..] if !rest.is_empty() => {
             format!("{first}, {second} and {} more", rest.len() + 1)
@@ -272,18 +272,18 @@ pub(super) fn few(names: &[String]) -> String {
 }
 
 /// Formats the expiry date and the remaining days, highlighted if the certificate expires soon or has expired.
-pub(super) fn expiry(certificate: &v1::TrafficCertificate, now: Timestamp) -> (String, Tone) {
+pub(super) fn format_expiry(certificate: &v1::TrafficCertificate, now: Timestamp) -> (String, Tone) {
     let Some(not_after) = &certificate.not_after else {
         return plain("-");
     };
-    let text = time(certificate.not_after.as_ref());
+    let text = format_time(certificate.not_after.as_ref());
     let day = text.split('T').next().unwrap_or_default();
     let not_before = certificate
         .not_before
         .as_ref()
         .map_or(0, |not_before| not_before.seconds);
     let now = now.as_second();
-    let (remaining, expires_soon) = (not_after.seconds - now, is_near(not_before, not_after.seconds, now));
+    let (remaining, expires_soon) = (not_after.seconds - now, is_near_expiry(not_before, not_after.seconds, now));
     match remaining.div_euclid(86_400) {
         days if days < 0 => (format!("{day} (expired)"), Tone::Bad),
         days if expires_soon => (format!("{day} ({days} days)"), Tone::Warning),
@@ -291,12 +291,12 @@ pub(super) fn expiry(certificate: &v1::TrafficCertificate, now: Timestamp) -> (S
     }
 }
 
-fn time(timestamp: Option<&pbjson_types::Timestamp>) -> String {
+fn format_time(timestamp: Option<&pbjson_types::Timestamp>) -> String {
     let timestamp = timestamp.and_then(|timestamp| Timestamp::from_second(timestamp.seconds).ok());
     timestamp.map_or_else(|| "-".to_owned(), |timestamp| timestamp.to_string())
 }
 
-fn show_for_people(info: &v1::CertificateInfo) -> String {
+fn format_details(info: &v1::CertificateInfo) -> String {
     let used_by = match info.used_by.as_slice() {
         [] => "none".to_owned(),
         users => users.join(", "),
@@ -322,7 +322,7 @@ fn show_for_people(info: &v1::CertificateInfo) -> String {
 }
 
 fn certificate_lines(certificate: &v1::TrafficCertificate) -> Vec<String> {
-    let (expiry, _) = expiry(certificate, Timestamp::now());
+    let (expiry, _) = format_expiry(certificate, Timestamp::now());
     let mut lines = vec![format!("subject     {}", certificate.subject)];
     if !certificate.names.is_empty() {
         lines.push(format!("names       {}", certificate.names.join(", ")));
@@ -331,8 +331,8 @@ fn certificate_lines(certificate: &v1::TrafficCertificate) -> Vec<String> {
         format!("issuer      {}", certificate.issuer),
         format!(
             "valid       {} to {}",
-            time(certificate.not_before.as_ref()),
-            time(certificate.not_after.as_ref())
+            format_time(certificate.not_before.as_ref()),
+            format_time(certificate.not_after.as_ref())
         ),
         format!("expires     {expiry}"),
         format!("key         {}", certificate.key),
@@ -357,7 +357,7 @@ mod tests {
                 }),
                 ..Default::default()
             };
-            expiry(&certificate, now)
+            format_expiry(&certificate, now)
         };
         assert_eq!(tone(-1).1, Tone::Bad);
         assert_eq!(tone(20).1, Tone::Warning);
@@ -380,7 +380,7 @@ mod tests {
                 names: (0..count).map(|number| number.to_string()).collect(),
                 ..Default::default()
             };
-            super::names(&certificate)
+            super::format_domains(&certificate)
         };
         assert_eq!(names(0), "CN=x");
         assert_eq!(names(3), "0, 1, 2");

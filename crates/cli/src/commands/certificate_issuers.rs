@@ -4,9 +4,9 @@ use std::path::Path;
 
 use hafleet_api::v1;
 
-use super::read_at_most;
+use super::read_text_limited;
 use crate::args::CertificateIssuerCommand;
-use crate::client::{Client, answer};
+use crate::client::{Client, into_message};
 use crate::failure::Failure;
 use crate::options::Target;
 use crate::print::{self, Printer, Tone, plain};
@@ -22,8 +22,8 @@ pub(super) async fn run(
         CertificateIssuerCommand::List => {
             let mut client = Client::connect(target).await?;
             let request = client.request(v1::ListCertificateIssuersRequest {});
-            let list = answer(client.admin.list_certificate_issuers(request).await)?;
-            printer.answer(&list, list_for_people)
+            let list = into_message(client.admin.list_certificate_issuers(request).await)?;
+            printer.print(&list, format_accounts)
         }
         CertificateIssuerCommand::Put {
             directory,
@@ -32,19 +32,19 @@ pub(super) async fn run(
             account_key,
             comment,
         } => {
-            let hmac_key = read(hmac_key_file.as_deref())?;
+            let hmac_key = read_key_file(hmac_key_file.as_deref())?;
             let hmac_key = hmac_key.lines().next().unwrap_or_default().trim();
             let message = v1::PutCertificateIssuerRequest {
                 directory: directory.unwrap_or_default(),
                 key_id: key_id.unwrap_or_default(),
                 hmac_key: hmac_key.to_owned(),
-                account_key_pem: read(account_key.as_deref())?,
+                account_key_pem: read_key_file(account_key.as_deref())?,
                 comment,
             };
             let mut client = Client::connect(target).await?;
             let request = client.request(message);
-            let response = answer(client.admin.put_certificate_issuer(request).await)?;
-            printer.answer(&response, |response| match response.unchanged {
+            let response = into_message(client.admin.put_certificate_issuer(request).await)?;
+            printer.print(&response, |response| match response.unchanged {
                 true => "the fleet already has these credentials; nothing was written".to_owned(),
                 false => format!("stored by {}", response.stored_by.join(", ")),
             })?;
@@ -58,14 +58,14 @@ pub(super) async fn run(
     }
 }
 
-fn read(file: Option<&Path>) -> Result<String, Failure> {
+fn read_key_file(file: Option<&Path>) -> Result<String, Failure> {
     file.map_or_else(
         || Ok(String::new()),
-        |file| read_at_most(file, MAX_KEY_BYTES),
+        |file| read_text_limited(file, MAX_KEY_BYTES),
     )
 }
 
-fn list_for_people(list: &v1::ListCertificateIssuersResponse) -> String {
+fn format_accounts(list: &v1::ListCertificateIssuersResponse) -> String {
     if list.issuers.is_empty() {
         return "the fleet has no ACME account yet; one is created for the first entry in the spec's `certificates`"
             .to_owned();

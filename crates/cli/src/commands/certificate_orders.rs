@@ -6,8 +6,8 @@ use hafleet_api::v1;
 use jiff::Timestamp;
 use tonic::Code;
 
-use super::certificate::{expiry, few, names, users};
-use crate::client::{Client, answer};
+use super::certificate::{format_expiry, abbreviate_names, format_domains, format_used_by};
+use crate::client::{Client, into_message};
 use crate::failure::Failure;
 use crate::options::Target;
 use crate::print::{self, Printer, Tone, plain};
@@ -35,11 +35,11 @@ pub(super) async fn renew(
     let mut client = Client::connect(target).await?;
     let revoke = message.revoke;
     let request = client.request(message);
-    let response = answer(client.admin.order_certificate(request).await)?;
-    printer.answer(&response, |response| ordered_for_people(response, revoke))
+    let response = into_message(client.admin.order_certificate(request).await)?;
+    printer.print(&response, |response| format_renewal_result(response, revoke))
 }
 
-fn ordered_for_people(response: &v1::OrderCertificateResponse, revoke: bool) -> String {
+fn format_renewal_result(response: &v1::OrderCertificateResponse, revoke: bool) -> String {
     let ordered = match response.ordered.as_slice() {
         [] => "the spec has no ACME certificates".to_owned(),
         names => format!(
@@ -74,35 +74,35 @@ pub(super) fn table(list: &v1::ListCertificatesResponse) -> String {
     let orders = list.orders.iter().map(|order| (order.name.as_str(), order));
     let mut orders: BTreeMap<_, _> = orders.collect();
     let now = Timestamp::now();
-    let notes: String = list.orders.iter().map(notes).collect();
+    let notes: String = list.orders.iter().map(format_problems).collect();
     let mut rows: Vec<_> = list
         .certificates
         .iter()
         .map(|info| {
             let order = orders.remove(info.name.as_str());
             let (domains, expires) = match &info.certificate {
-                Some(certificate) => (names(certificate), expiry(certificate, now)),
+                Some(certificate) => (format_domains(certificate), format_expiry(certificate, now)),
                 None => ("-".to_owned(), (info.error.clone(), Tone::Bad)),
             };
-            let renewal = order.map_or_else(|| plain("manual"), |order| renewal(order, now));
+            let renewal = order.map_or_else(|| plain("manual"), |order| format_renewal(order, now));
             vec![
                 plain(&info.name),
                 plain(domains),
                 expires,
                 renewal,
-                plain(users(info)),
+                plain(format_used_by(info)),
             ]
         })
         .collect();
     // The remaining orders have no certificate yet.
     rows.extend(orders.into_values().map(|order| {
         let not_issued = ("not issued yet".to_owned(), Tone::Warning);
-        let domains = plain(few(&order.names));
+        let domains = plain(abbreviate_names(&order.names));
         vec![
             plain(&order.name),
             domains,
             not_issued,
-            renewal(order, now),
+            format_renewal(order, now),
             plain("-"),
         ]
     }));
@@ -115,9 +115,9 @@ pub(super) fn table(list: &v1::ListCertificatesResponse) -> String {
 }
 
 /// Formats an order's problems as lines below the table, because CA errors are too long for a cell.
-fn notes(order: &v1::CertificateOrder) -> String {
+fn format_problems(order: &v1::CertificateOrder) -> String {
     let name = &order.name;
-    let next_attempt = order.next_attempt.as_ref().and_then(time);
+    let next_attempt = order.next_attempt.as_ref().and_then(to_timestamp);
     let retry = next_attempt.map_or_else(String::new, |next_attempt| format!(". Next attempt: {next_attempt}"));
     let lines = [
         (
@@ -136,16 +136,16 @@ fn notes(order: &v1::CertificateOrder) -> String {
     lines.map(|(_, line)| line).collect()
 }
 
-fn time(time: &pbjson_types::Timestamp) -> Option<Timestamp> {
+fn to_timestamp(time: &pbjson_types::Timestamp) -> Option<Timestamp> {
     Timestamp::from_second(time.seconds).ok()
 }
 
 /// Formats the next renewal date and the CA, or the state of the current order.
-fn renewal(order: &v1::CertificateOrder, now: Timestamp) -> (String, Tone) {
+fn format_renewal(order: &v1::CertificateOrder, now: Timestamp) -> (String, Tone) {
     if !order.problem.is_empty() && !order.is_running {
         return ("failing, see below".to_owned(), Tone::Bad);
     }
-    let due = order.due.as_ref().and_then(time);
+    let due = order.due.as_ref().and_then(to_timestamp);
     let issuer = order.issuers.first().map_or("", String::as_str);
     match due.filter(|due| *due > now) {
         Some(due) => {

@@ -9,12 +9,12 @@ use std::time::Duration;
 use anyhow::Context as _;
 use hafleet_api::v1;
 use hafleet_haproxy::check::Checker;
-use hafleet_haproxy::dry_run::{self, Subject, untested};
+use hafleet_haproxy::dry_run::{self, DryRunInput, coverage_warnings};
 use hafleet_haproxy::render::Prelude;
-use hafleet_haproxy::{Binary, BinaryError, CheckError, Rendered, Sandbox, render as render_spec};
+use hafleet_haproxy::{Binary, BinaryError, CheckError, RenderedConfig, Sandbox, render as render_spec};
 use hafleet_model::NodeId;
 use hafleet_model::report::NodeContext;
-use hafleet_model::spec::{self, Finding, Findings, LoadedSpec, Standing};
+use hafleet_model::spec::{self, Diagnostic, Diagnostics, LoadedSpec, SpecPermission};
 use serde::Serialize;
 use tempfile::TempDir;
 
@@ -26,11 +26,11 @@ use crate::print::{self, Printer};
 use crate::spec_file::SpecFile;
 
 /// The paths on a node with the default agent configuration, which local rendering assumes.
-const USUAL_SOCKET: &str = "/var/lib/hafleet/run/haproxy-1.sock";
+const DEFAULT_SOCKET: &str = "/var/lib/hafleet/run/haproxy-1.sock";
 /// Each configuration has its own subdirectory here.
-const USUAL_MAPS: &str = "/var/lib/hafleet/haproxy/maps";
-const USUAL_STATE: &str = "/var/lib/hafleet/haproxy/server-state";
-const USUAL_CERTIFICATES: &str = "/etc/hafleet/certificates";
+const DEFAULT_MAPS_DIR: &str = "/var/lib/hafleet/haproxy/maps";
+const DEFAULT_SERVER_STATE: &str = "/var/lib/hafleet/haproxy/server-state";
+const DEFAULT_CERTIFICATE_DIR: &str = "/etc/hafleet/certificates";
 
 /// The time limit for validation by HAProxy. A backend of 20,000 servers takes about 6 s.
 const CHECK_TIMEOUT: Duration = Duration::from_secs(60);
@@ -40,11 +40,11 @@ const NOT_INSTALLED: &str = "it is not installed on this machine";
 
 /// The JSON output of `spec validate`.
 #[derive(Serialize)]
-struct Checked {
+struct ValidationReport {
     valid: bool,
     /// The validator: `the fleet`, `HAProxy`, or `its form alone` if HAProxy was skipped. These values are released.
     checked_by: &'static str,
-    warnings: Vec<Finding>,
+    warnings: Vec<Diagnostic>,
     /// The number of routing tests that passed.
     tests: usize,
     /// The reason that validation by HAProxy was skipped, if it was.
@@ -53,7 +53,7 @@ struct Checked {
 }
 
 /// Validates a spec without applying it.
-pub(crate) async fn check(
+pub(crate) async fn validate(
     files: &[PathBuf],
     target: &Target,
     printer: Printer,
@@ -62,31 +62,31 @@ pub(crate) async fn check(
     let mut loaded = file.load()?;
     // Local validation has no current spec, so it cannot exempt what the fleet already runs.
     let report = if target.endpoint.is_empty() {
-        spec::examine(&loaded, Standing::MayApply, None)
+        spec::check_proposal(&loaded, SpecPermission::Apply, None)
             .and_then(|()| crate::FEATURES.check(&loaded))
             .map_err(|diagnostics| file.failure(&diagnostics))?;
-        file.fill(&mut loaded)?;
-        match check_here(file, &loaded).await? {
+        file.inline_files(&mut loaded)?;
+        match validate_locally(file, &loaded).await? {
             // Without a local HAProxy, the local agent, if any, can forward the spec to a node that has one.
             local if local.unasked == Some(NOT_INSTALLED) => match Client::connect(target).await {
-                Ok(client) => check_there(file, &loaded, client).await?,
+                Ok(client) => validate_on_fleet(file, &loaded, client).await?,
                 Err(_) => local,
             },
             local => local,
         }
     } else {
-        check_there(file, &loaded, Client::connect(target).await?).await?
+        validate_on_fleet(file, &loaded, Client::connect(target).await?).await?
     };
     let tests = match report.tests {
         0 => String::new(),
         1 => "; 1 routing test passed".to_owned(),
         count => format!("; {count} routing tests passed"),
     };
-    printer.answer(&report, |report| {
+    printer.print(&report, |report| {
         let warnings = report
             .warnings
             .iter()
-            .map(|warning| format!("{} (warning)\n", file.told(warning)));
+            .map(|warning| format!("{} (warning)\n", file.format_diagnostic(warning)));
         let (warnings, name) = (warnings.collect::<String>(), &file.name);
         match report.unasked {
             None => format!("{warnings}{name}: valid, checked by {}{tests}", report.checked_by),
@@ -96,18 +96,18 @@ pub(crate) async fn check(
                      because {reason}. To validate it on the fleet: `hafleet spec validate --endpoint \
                      HOST {name}`"
                 );
-                format!("{warnings}{}", print::wrapped(&message, 0))
+                format!("{warnings}{}", print::wrap(&message, 0))
             }
         }
     })
 }
 
-async fn check_there(
+async fn validate_on_fleet(
     file: &SpecFile,
     loaded: &LoadedSpec,
     mut client: Client,
-) -> Result<Checked, Failure> {
-    let files = file.contents(loaded)?;
+) -> Result<ValidationReport, Failure> {
+    let files = file.read_referenced_files(loaded)?;
     let spec = file.text.clone();
     let request = client.request(v1::CheckSpecRequest {
         spec,
@@ -115,9 +115,9 @@ async fn check_there(
         ..v1::CheckSpecRequest::default()
     });
     let response = client.admin.check_spec(request).await;
-    let response = response.map_err(|status| file.refused(&status))?.into_inner();
+    let response = response.map_err(|status| file.rpc_failure(&status))?.into_inner();
     let warnings = response.warnings.into_iter().map(Into::into).collect();
-    Ok(Checked {
+    Ok(ValidationReport {
         valid: true,
         checked_by: "the fleet",
         warnings,
@@ -126,22 +126,22 @@ async fn check_there(
     })
 }
 
-async fn check_here(file: &SpecFile, loaded: &LoadedSpec) -> Result<Checked, Failure> {
-    let rendered = rendered(
+async fn validate_locally(file: &SpecFile, loaded: &LoadedSpec) -> Result<ValidationReport, Failure> {
+    let rendered = render_locally(
         file,
         loaded,
-        &context(None, USUAL_CERTIFICATES, [127, 0, 0, 1].into())?,
+        &local_node_context(None, DEFAULT_CERTIFICATE_DIR, [127, 0, 0, 1].into())?,
     )?;
     let skipped = |reason, tests, warnings| {
-        Ok(Checked {
+        Ok(ValidationReport {
             valid: true,
             checked_by: "its form alone",
-            warnings: located(loaded, warnings),
+            warnings: with_locations(loaded, warnings),
             tests,
             unasked: Some(reason),
         })
     };
-    let has_certificates = names_files(loaded);
+    let has_certificates = uses_node_certificates(loaded);
     let skip_reason = "the certificates are on the nodes";
     if has_certificates && loaded.spec.tests.is_empty() {
         return skipped(skip_reason, 0, Vec::new());
@@ -153,42 +153,42 @@ async fn check_here(file: &SpecFile, loaded: &LoadedSpec) -> Result<Checked, Fai
         }
         Err(error) => return Err(anyhow::Error::from(error).into()),
     };
-    let haproxy = Here::new(rendered, binary)?;
+    let haproxy = LocalHaproxy::new(rendered, binary)?;
     if has_certificates {
         // Routing tests need no certificates.
-        let untested = haproxy.test(file, loaded).await?;
+        let untested = haproxy.run_routing_tests(file, loaded).await?;
         return skipped(skip_reason, loaded.spec.tests.len(), untested);
     }
     let checker = haproxy.checker();
-    let result = checker.check(&haproxy.rendered, Standing::MayApply);
+    let result = checker.check(&haproxy.rendered, SpecPermission::Apply);
     let mut warnings = result
         .await
-        .map_err(|error| refused(file, loaded, error))?;
-    warnings.extend(haproxy.test(file, loaded).await?);
-    Ok(Checked {
+        .map_err(|error| validation_failure(file, loaded, error))?;
+    warnings.extend(haproxy.run_routing_tests(file, loaded).await?);
+    Ok(ValidationReport {
         valid: true,
         checked_by: "HAProxy",
-        warnings: located(loaded, warnings),
+        warnings: with_locations(loaded, warnings),
         tests: loaded.spec.tests.len(),
         unasked: None,
     })
 }
 
 /// Returns whether an HAProxy binary exists locally, even if it is unusable.
-pub(super) async fn is_installed() -> bool {
+pub(super) async fn is_haproxy_installed() -> bool {
     !matches!(Binary::find(None).await, Err(BinaryError::Missing { .. }))
 }
 
 /// A rendered spec, and the local HAProxy that validates it and runs its routing tests.
-pub(super) struct Here {
-    pub(super) rendered: Rendered,
+pub(super) struct LocalHaproxy {
+    pub(super) rendered: RenderedConfig,
     binary: Binary,
     sandbox: Sandbox,
     dir: TempDir,
     socket: PathBuf,
 }
 
-impl Here {
+impl LocalHaproxy {
     /// Renders `loaded` for `node` and locates the local HAProxy. `file` provides the locations of errors.
     ///
     /// # Errors
@@ -198,50 +198,50 @@ impl Here {
         loaded: &LoadedSpec,
         node: Option<NodeId>,
     ) -> Result<Self, Failure> {
-        let context = context(node, USUAL_CERTIFICATES, [127, 0, 0, 1].into())?;
-        let rendered = rendered(file, loaded, &context)?;
+        let context = local_node_context(node, DEFAULT_CERTIFICATE_DIR, [127, 0, 0, 1].into())?;
+        let rendered = render_locally(file, loaded, &context)?;
         let binary = Binary::find(None).await.map_err(anyhow::Error::from)?;
         Self::new(rendered, binary)
     }
 
-    fn new(rendered: Rendered, binary: Binary) -> Result<Self, Failure> {
+    fn new(rendered: RenderedConfig, binary: Binary) -> Result<Self, Failure> {
         let dir = tempfile::tempdir().context("cannot create a temporary directory")?;
         Ok(Self {
             rendered,
             binary,
-            sandbox: Sandbox::of_this_program(),
+            sandbox: Sandbox::current_exe(),
             socket: dir.path().join("check.sock"),
             dir,
         })
     }
 
     /// Runs the spec's routing tests, and returns warnings about the routes that no test covers.
-    async fn test(&self, file: &SpecFile, loaded: &LoadedSpec) -> Result<Vec<Finding>, Failure> {
+    async fn run_routing_tests(&self, file: &SpecFile, loaded: &LoadedSpec) -> Result<Vec<Diagnostic>, Failure> {
         let tests = &loaded.spec.tests;
         if tests.is_empty() {
             return Ok(Vec::new());
         }
         let subject = self.subject(loaded);
-        let routes = self.checker().ways(subject, tests).await;
-        let routes = routes.map_err(|error| refused(file, loaded, error))?;
+        let routes = self.checker().trace_routes(subject, tests).await;
+        let routes = routes.map_err(|error| validation_failure(file, loaded, error))?;
         let routes = routes.into_iter();
         let routes: Vec<_> = routes
-            .map(|route| route.map(|route| route.located(|diagnostic| loaded.locate(diagnostic))))
+            .map(|route| route.map(|route| route.with_line_numbers(|diagnostic| loaded.locate(diagnostic))))
             .collect();
-        match dry_run::faults(tests, &routes) {
+        match dry_run::failed_tests(tests, &routes) {
             failures if failures.is_empty() => {
-                let unreached = dry_run::unreached(subject, &routes);
-                Ok(untested(located(loaded, unreached)))
+                let unreached = dry_run::uncovered_rules(subject, &routes);
+                Ok(coverage_warnings(with_locations(loaded, unreached)))
             }
-            failures => Err(file.failure(&Findings(located(loaded, failures)))),
+            failures => Err(file.failure(&Diagnostics(with_locations(loaded, failures)))),
         }
     }
 
-    pub(super) fn subject<'a>(&'a self, loaded: &'a LoadedSpec) -> Subject<'a> {
-        Subject {
+    pub(super) fn subject<'a>(&'a self, loaded: &'a LoadedSpec) -> DryRunInput<'a> {
+        DryRunInput {
             rendered: &self.rendered,
             frontends: &loaded.spec.frontends,
-            standing: Standing::MayApply,
+            permission: SpecPermission::Apply,
         }
     }
 
@@ -253,26 +253,26 @@ impl Here {
             dir: self.dir.path(),
             certificates: &[],
             hidden: &[],
-            deadline: CHECK_TIMEOUT,
+            timeout: CHECK_TIMEOUT,
         }
     }
 }
 
 /// Converts a validation error, adding the locations in `file` to its diagnostics.
-pub(super) fn refused(file: &SpecFile, loaded: &LoadedSpec, error: CheckError) -> Failure {
+pub(super) fn validation_failure(file: &SpecFile, loaded: &LoadedSpec, error: CheckError) -> Failure {
     match error {
-        CheckError::Invalid(diagnostics) => file.failure(&Findings(located(loaded, diagnostics.0))),
+        CheckError::Invalid(diagnostics) => file.failure(&Diagnostics(with_locations(loaded, diagnostics.0))),
         error @ CheckError::Tool(_) => anyhow::Error::from(error).into(),
     }
 }
 
-fn located(loaded: &LoadedSpec, diagnostics: Vec<Finding>) -> Vec<Finding> {
+fn with_locations(loaded: &LoadedSpec, diagnostics: Vec<Diagnostic>) -> Vec<Diagnostic> {
     let diagnostics = diagnostics.into_iter();
     diagnostics.map(|diagnostic| loaded.locate(diagnostic)).collect()
 }
 
 /// Returns whether the spec needs files from a node's certificate directory.
-fn names_files(loaded: &LoadedSpec) -> bool {
+fn uses_node_certificates(loaded: &LoadedSpec) -> bool {
     let binds = loaded
         .spec
         .frontends
@@ -297,13 +297,13 @@ pub(crate) async fn render(
     let file = SpecFile::read(&args.files)?;
     let mut loaded = file.load()?;
     let rendering = if target.endpoint.is_empty() {
-        file.fill(&mut loaded)?;
-        let context = context(args.node.clone(), &args.certificate_dir, args.address)?;
-        let rendered = rendered(&file, &loaded, &context)?;
+        file.inline_files(&mut loaded)?;
+        let context = local_node_context(args.node.clone(), &args.certificate_dir, args.address)?;
+        let rendered = render_locally(&file, &loaded, &context)?;
         let prelude = Prelude::new(
-            Path::new(USUAL_SOCKET),
-            Path::new(USUAL_MAPS),
-            Path::new(USUAL_STATE),
+            Path::new(DEFAULT_SOCKET),
+            Path::new(DEFAULT_MAPS_DIR),
+            Path::new(DEFAULT_SERVER_STATE),
         )
         .map_err(anyhow::Error::from)?;
         v1::RenderSpecResponse {
@@ -311,7 +311,7 @@ pub(crate) async fn render(
             haproxy_cfg: rendered.preview(&prelude),
         }
     } else {
-        let files = file.contents(&loaded)?;
+        let files = file.read_referenced_files(&loaded)?;
         let mut client = Client::connect(target).await?;
         let node_id = args
             .node
@@ -324,13 +324,13 @@ pub(crate) async fn render(
             files,
         });
         let response = client.admin.render_spec(request).await;
-        response.map_err(|status| file.refused(&status))?.into_inner()
+        response.map_err(|status| file.rpc_failure(&status))?.into_inner()
     };
-    printer.answer_file(&rendering, &rendering.haproxy_cfg)
+    printer.print_file(&rendering, &rendering.haproxy_cfg)
 }
 
 /// Builds the node context for rendering without a fleet.
-pub(super) fn context(
+pub(super) fn local_node_context(
     node: Option<NodeId>,
     certificate_dir: &str,
     address: std::net::IpAddr,
@@ -347,18 +347,18 @@ pub(super) fn context(
     })
 }
 
-fn rendered(
+fn render_locally(
     file: &SpecFile,
     loaded: &LoadedSpec,
     context: &NodeContext,
-) -> Result<Rendered, Failure> {
-    render_spec(&loaded.spec, context, &Sandbox::of_this_program()).map_err(|error| {
+) -> Result<RenderedConfig, Failure> {
+    render_spec(&loaded.spec, context, &Sandbox::current_exe()).map_err(|error| {
         let diagnostics = error
             .0
             .0
             .into_iter()
             .map(|diagnostic| loaded.locate(diagnostic))
             .collect();
-        file.failure(&Findings(diagnostics))
+        file.failure(&Diagnostics(diagnostics))
     })
 }

@@ -3,9 +3,9 @@
 use hafleet_api::v1;
 
 use super::members_args::ConflictsCommand;
-use super::overrides::finish;
-use super::spec::{info_table, time_words};
-use crate::client::{Client, answer};
+use super::overrides::report_override_write;
+use super::spec::{revision_table, format_timestamp};
+use crate::client::{Client, into_message};
 use crate::failure::Failure;
 use crate::options::Target;
 use crate::print::{self, Printer, plain};
@@ -23,9 +23,9 @@ pub(crate) async fn run(
     }) = command
     else {
         let request = client.request(v1::ListSpecHistoryRequest { limit: 0 });
-        let mut history = answer(client.admin.list_spec_history(request).await)?;
+        let mut history = into_message(client.admin.list_spec_history(request).await)?;
         history.revisions.clear();
-        return printer.answer(&history, for_people);
+        return printer.print(&history, format_conflicts);
     };
     let request = client.request(v1::DismissConflictRequest {
         document: document.to_string(),
@@ -33,19 +33,19 @@ pub(crate) async fn run(
         comment: write.comment.clone(),
         force_without_majority: write.force_without_majority,
     });
-    let response = answer(client.admin.dismiss_conflict(request).await)?;
+    let response = into_message(client.admin.dismiss_conflict(request).await)?;
     let summary = format!("dismissed the conflict of revision {revision}");
-    finish(&response, &summary, &write, printer)
+    report_override_write(&response, &summary, &write, printer)
 }
 
-fn for_people(history: &v1::ListSpecHistoryResponse) -> String {
+fn format_conflicts(history: &v1::ListSpecHistoryResponse) -> String {
     let mut parts = Vec::new();
     parts.push(match history.conflicts.is_empty() {
         true => "no conflicts".to_owned(),
         false => format!(
             "{}\n\nRestore a revision with `hafleet rollback REVISION`, or dismiss it with `hafleet \
              spec conflicts dismiss REVISION`",
-            info_table(&history.conflicts)
+            revision_table(&history.conflicts)
         ),
     });
     if !history.dismissed.is_empty() {
@@ -67,7 +67,7 @@ fn dismissed_table(dismissed: &[v1::DismissedConflict]) -> String {
             plain(&revision.revision),
             plain(&revision.author),
             plain(&provenance.author),
-            plain(time_words(provenance.since.as_ref())),
+            plain(format_timestamp(provenance.since.as_ref())),
             plain(&provenance.comment),
         ]
     };

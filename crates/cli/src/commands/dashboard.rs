@@ -12,9 +12,9 @@ use async_trait::async_trait;
 use clap::{Args, Subcommand};
 use hafleet_api::v1;
 use hafleet_dashboard::{
-    Connect, Connection, Door, Host, Person, Session, connection, link, new_secret, router,
+    Connector, Connection, Authenticator, SessionProvider, DashboardUser, Session, connection, login_path, new_secret, router,
 };
-use hafleet_identity::{ConnectionLimits, Visitor, Visitors};
+use hafleet_identity::{ConnectionLimits, HttpPeer, HttpIncoming};
 use hafleet_kit::file;
 use hafleet_model::Digest;
 use serde_json::json;
@@ -23,7 +23,7 @@ use tokio::net::TcpListener;
 use tokio::sync::Notify;
 use tokio_util::sync::CancellationToken;
 
-use crate::client::{Client, answer, credentials};
+use crate::client::{Client, into_message, load_credentials};
 use crate::failure::Failure;
 use crate::options::Target;
 use crate::print::{self, Printer};
@@ -49,38 +49,38 @@ pub(crate) enum DashboardCommand {
 }
 
 /// A dashboard host with one session, granted to the first browser that opens the login link.
-struct Alone {
+struct SingleUserHost {
     secret: Mutex<Option<Digest>>,
     session: Arc<Session>,
     /// Notified when the link has been used.
-    entered: Arc<Notify>,
+    logged_in: Arc<Notify>,
 }
 
-impl Host for Alone {
-    fn enter(&self, secret: Digest, _: &Visitor) -> Option<Arc<Session>> {
+impl SessionProvider for SingleUserHost {
+    fn redeem_link(&self, secret: Digest, _: &HttpPeer) -> Option<Arc<Session>> {
         let mut expected = self.secret.lock().unwrap_or_else(PoisonError::into_inner);
         expected.take_if(|expected| *expected == secret)?;
-        self.entered.notify_one();
+        self.logged_in.notify_one();
         Some(Arc::clone(&self.session))
     }
 
-    fn know(&self, _: &Visitor) -> Option<Arc<Session>> {
+    fn certificate_session(&self, _: &HttpPeer) -> Option<Arc<Session>> {
         None
     }
 
-    fn advice(&self) -> &'static str {
+    fn login_hint(&self) -> &'static str {
         "run `hafleet dashboard` again; each URL that it prints signs in one browser"
     }
 
-    fn silence(&self) -> &'static str {
+    fn offline_message(&self) -> &'static str {
         "`hafleet dashboard` is not responding: it has exited, or its machine is unreachable. Run it again."
     }
 }
 
-struct Way(Target);
+struct FleetConnector(Target);
 
 #[async_trait]
-impl Connect for Way {
+impl Connector for FleetConnector {
     async fn connect(&self) -> Result<Connection, String> {
         let client = Client::connect(&self.0).await;
         let client = client.map_err(|failure| failure.to_string())?;
@@ -106,8 +106,8 @@ pub(crate) async fn run(
     }
     // Report connection errors in the terminal instead of the browser.
     Client::connect(target).await?;
-    let (credentials, _) = credentials(target.identity.as_deref())?;
-    let user = Person::of(credentials.identity()).ok_or_else(|| {
+    let (credentials, _) = load_credentials(target.identity.as_deref())?;
+    let user = DashboardUser::from_identity(credentials.identity()).ok_or_else(|| {
         Failure::invalid(
             "this identity belongs to a node; pass --identity DIR with a user certificate",
         )
@@ -117,27 +117,27 @@ pub(crate) async fn run(
         .map_err(|error| Failure::invalid(format_args!("--listen {}: {error}", args.listen)))?;
     let address = listener.local_addr().map_err(anyhow::Error::from)?;
     let (key, secret) = new_secret();
-    let url = format!("http://{address}{}", link(&key));
-    printer.answer(&json!({"url": url}), |_| {
+    let url = format!("http://{address}{}", login_path(&key));
+    printer.print(&json!({"url": url}), |_| {
         format!("{url}\nserving until Ctrl-C")
     })?;
     let logged_in = Arc::new(Notify::new());
-    if !args.no_browser && printer.is_for_people() {
+    if !args.no_browser && printer.is_human_readable() {
         match open_in_browser(&url) {
             Ok(redirect_dir) => drop(tokio::spawn(remove_when_used(redirect_dir, Arc::clone(&logged_in)))),
             Err(_) => print::note("no browser found; open the URL above"),
         }
     }
-    let connections = Visitors::listen(listener, None, ConnectionLimits::default(), None);
+    let connections = HttpIncoming::listen(listener, None, ConnectionLimits::default(), None);
     let connections = connections.map_err(Failure::invalid)?;
     let stop = CancellationToken::new();
-    let session = Session::new(user, Arc::new(Way(target.clone())), Arc::default());
-    let host = Alone {
+    let session = Session::new(user, Arc::new(FleetConnector(target.clone())), Arc::default());
+    let host = SingleUserHost {
         secret: Mutex::new(Some(secret)),
         session,
-        entered: logged_in,
+        logged_in,
     };
-    let app = router(Arc::new(Door::new(Arc::new(host), false)));
+    let app = router(Arc::new(Authenticator::new(Arc::new(host), false)));
     tokio::select! {
         () = hafleet_api::http::serve(connections, app, stop.clone()) => {}
         _ = tokio::signal::ctrl_c() => stop.cancel(),
@@ -175,6 +175,6 @@ async fn remove_when_used(redirect_dir: TempDir, logged_in: Arc<Notify>) {
 async fn login(target: &Target, printer: Printer) -> Result<(), Failure> {
     let mut client = Client::connect(target).await?;
     let request = client.request(v1::CreateLoginRequest {});
-    let login = answer(client.admin.create_login(request).await)?;
-    printer.answer(&login, |login| login.url.clone())
+    let login = into_message(client.admin.create_login(request).await)?;
+    printer.print(&login, |login| login.url.clone())
 }

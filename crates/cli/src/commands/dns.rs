@@ -5,13 +5,13 @@ use hafleet_query::{Answer, Datum, Standing};
 use jiff::Timestamp;
 
 use super::dns_args::DnsCommand;
-use crate::client::{Client, answer, credentials};
+use crate::client::{Client, into_message, load_credentials};
 use crate::failure::Failure;
 use crate::options::Target;
 use crate::print::{self, Printer, Tone, plain};
 
 /// The maximum number of record values to show for one name.
-const MAX_SHOWN: usize = 8;
+const MAX_VALUES: usize = 8;
 
 pub(crate) async fn run(
     command: Option<DnsCommand>,
@@ -22,21 +22,21 @@ pub(crate) async fn run(
     match command {
         None | Some(DnsCommand::List) => {
             let request = client.request(v1::ListDnsRequest {});
-            let list = answer(client.admin.list_dns(request).await)?;
-            printer.answer(&list, |list| for_people(list, Timestamp::now()))
+            let list = into_message(client.admin.list_dns(request).await)?;
+            printer.print(&list, |list| format_list(list, Timestamp::now()))
         }
         Some(DnsCommand::Plan) => {
             let request = client.request(v1::PlanDnsRequest {});
-            let plan = answer(client.admin.plan_dns(request).await)?;
-            printer.answer(&plan, plan_for_people)
+            let plan = into_message(client.admin.plan_dns(request).await)?;
+            printer.print(&plan, format_plan)
         }
         Some(DnsCommand::Adopt { name, consent }) => {
             if !consent.yes {
-                consent.ask(replaced(&mut client, &name).await?, printer)?;
+                consent.confirm(adoption_warning(&mut client, &name).await?, printer)?;
             }
             let request = client.request(v1::AdoptDnsRequest { name: name.clone() });
-            let adopted = answer(client.admin.adopt_dns(request).await)?;
-            printer.answer(&adopted, |_| {
+            let adopted = into_message(client.admin.adopt_dns(request).await)?;
+            printer.print(&adopted, |_| {
                 format!("adopted {name}; its records will point to the nodes in service")
             })
         }
@@ -46,11 +46,11 @@ pub(crate) async fn run(
             consent,
         }) => {
             if !(all || consent.yes) {
-                consent.ask(released(&mut client, &names, target).await?, printer)?;
+                consent.confirm(release_warning(&mut client, &names, target).await?, printer)?;
             }
             let request = client.request(v1::ReleaseDnsRequest { names });
-            let released = answer(client.admin.release_dns(request).await)?;
-            printer.answer(&released, what_went)
+            let released = into_message(client.admin.release_dns(request).await)?;
+            printer.print(&released, format_released)
         }
     }
 }
@@ -58,10 +58,10 @@ pub(crate) async fn run(
 /// Adds what the leader last read from the DNS provider, and its age, to the result of `check dns`.
 pub(super) async fn add_last_read(client: &mut Client, result: &mut Answer) {
     let request = client.request(v1::ListDnsRequest {});
-    let names = match answer(client.admin.list_dns(request).await) {
+    let names = match into_message(client.admin.list_dns(request).await) {
         Ok(list) => list.names,
         Err(failure) => {
-            result.set_standing(result.standing().and(Standing::Unknown));
+            result.set_standing(result.standing().worst(Standing::Unknown));
             result.summary = format!("the leader did not report the DNS records: {failure}");
             return;
         }
@@ -81,12 +81,12 @@ pub(super) async fn add_last_read(client: &mut Client, result: &mut Answer) {
     let now = Timestamp::now();
     let in_sync = names
         .iter()
-        .filter(|name| name.read_at.is_some() && same(&name.wanted, &name.published));
+        .filter(|name| name.read_at.is_some() && records_match(&name.wanted, &name.published));
     let in_sync = in_sync.count();
     let read_summary = format!(
         "{in_sync} of {} names had the desired records when read {}",
         names.len(),
-        ago(&oldest, now)
+        format_age(&oldest, now)
     );
     // The leader reports a problem only after it has lasted for some seconds.
     if in_sync < names.len() && result.standing() == Standing::Ok {
@@ -100,47 +100,47 @@ pub(super) async fn add_last_read(client: &mut Client, result: &mut Answer) {
 }
 
 /// Returns a warning if adopting `name` would replace records that the fleet does not own.
-async fn replaced(client: &mut Client, name: &str) -> Result<Option<String>, Failure> {
+async fn adoption_warning(client: &mut Client, name: &str) -> Result<Option<String>, Failure> {
     let request = client.request(v1::ListDnsRequest {});
-    let list = answer(client.admin.list_dns(request).await)?;
+    let list = into_message(client.admin.list_dns(request).await)?;
     let unowned = list.names.into_iter();
-    let unowned = unowned.filter(|entry| is_called(entry, name) && entry.holder.is_none());
+    let unowned = unowned.filter(|entry| has_name(entry, name) && entry.holder.is_none());
     let records: Vec<_> = unowned.flat_map(|entry| entry.published).collect();
     Ok((!records.is_empty()).then(|| {
-        let existing = values(&records);
+        let existing = format_values(&records);
         format!("the existing records at {name} will be permanently replaced: {existing}")
     }))
 }
 
 /// Returns the warning for releasing `names`, or all of the fleet's names if it is empty, with their current values.
-async fn released(
+async fn release_warning(
     client: &mut Client,
     names: &[String],
     target: &Target,
 ) -> Result<String, Failure> {
-    let (caller, _) = credentials(target.identity.as_deref())?;
+    let (caller, _) = load_credentials(target.identity.as_deref())?;
     let fleet = caller.identity().fleet.to_string();
     let request = client.request(v1::ListDnsRequest {});
-    let list = answer(client.admin.list_dns(request).await).unwrap_or_default();
+    let list = into_message(client.admin.list_dns(request).await).unwrap_or_default();
     let owned = list.names.iter().filter(|entry| {
         let is_owned = entry.holder.as_ref().is_some_and(|holder| holder.fleet == fleet);
-        is_owned && (names.is_empty() || names.iter().any(|name| is_called(entry, name)))
+        is_owned && (names.is_empty() || names.iter().any(|name| has_name(entry, name)))
     });
-    let owned = owned.map(|entry| format!("{} ({})", entry.name, values(&entry.published)));
+    let owned = owned.map(|entry| format!("{} ({})", entry.name, format_values(&entry.published)));
     let owned: Vec<_> = owned.collect();
     Ok(match (owned.as_slice(), names) {
         ([], []) => "no DNS name will resolve to the fleet".to_owned(),
-        ([], names) => format!("these names will no longer resolve to the fleet: {}", print::named(names)),
-        (owned, _) => format!("these names will no longer resolve to the fleet: {}", print::named(owned)),
+        ([], names) => format!("these names will no longer resolve to the fleet: {}", print::truncated_list(names)),
+        (owned, _) => format!("these names will no longer resolve to the fleet: {}", print::truncated_list(owned)),
     })
 }
 
 /// Compares DNS names, ignoring case and a trailing dot in `name`.
-fn is_called(entry: &v1::DnsName, name: &str) -> bool {
+fn has_name(entry: &v1::DnsName, name: &str) -> bool {
     entry.name.eq_ignore_ascii_case(name.trim_end_matches('.'))
 }
 
-fn what_went(released: &v1::ReleaseDnsResponse) -> String {
+fn format_released(released: &v1::ReleaseDnsResponse) -> String {
     match released.names.as_slice() {
         [] => "the fleet owns no names in the spec's zones".to_owned(),
         names => format!(
@@ -150,11 +150,11 @@ fn what_went(released: &v1::ReleaseDnsResponse) -> String {
     }
 }
 
-fn for_people(list: &v1::ListDnsResponse, now: Timestamp) -> String {
+fn format_list(list: &v1::ListDnsResponse, now: Timestamp) -> String {
     if list.names.is_empty() {
         return "the spec defines no DNS records".to_owned();
     }
-    let names = list.names.iter().map(|name| row(name, now)).collect();
+    let names = list.names.iter().map(|name| name_row(name, now)).collect();
     let header = [
         "name",
         "zone",
@@ -165,7 +165,7 @@ fn for_people(list: &v1::ListDnsResponse, now: Timestamp) -> String {
         "state",
     ];
     let mut parts = vec![print::table(&header, names)];
-    let nodes = list.nodes.iter().map(node).collect();
+    let nodes = list.nodes.iter().map(node_row).collect();
     parts.push(print::table(&["node", "state", "reason"], nodes));
     let deferred = list.names.iter().flat_map(|name| {
         let reasons = name.held_back.iter();
@@ -182,8 +182,8 @@ fn for_people(list: &v1::ListDnsResponse, now: Timestamp) -> String {
     parts.join("\n\n")
 }
 
-fn row(name: &v1::DnsName, now: Timestamp) -> Vec<(String, Tone)> {
-    let is_up_to_date = same(&name.wanted, &name.published);
+fn name_row(name: &v1::DnsName, now: Timestamp) -> Vec<(String, Tone)> {
+    let is_up_to_date = records_match(&name.wanted, &name.published);
     let state = match (is_up_to_date, name.held_back.is_empty()) {
         (_, false) if name.published.is_empty() => ("not published".to_owned(), Tone::Bad),
         (true, true) => ("up to date".to_owned(), Tone::Good),
@@ -192,8 +192,8 @@ fn row(name: &v1::DnsName, now: Timestamp) -> Vec<(String, Tone)> {
         (false, false) => ("deferred".to_owned(), Tone::Bad),
     };
     let changed = match (&name.changed_at, &name.in_sync_at) {
-        (Some(time), Some(_)) => format!("{}, in sync", ago(time, now)),
-        (Some(time), None) => format!("{}, propagating", ago(time, now)),
+        (Some(time), Some(_)) => format!("{}, in sync", format_age(time, now)),
+        (Some(time), None) => format!("{}, propagating", format_age(time, now)),
         (None, _) => "none by this leader".to_owned(),
     };
     let holder = name.holder.as_ref();
@@ -201,11 +201,11 @@ fn row(name: &v1::DnsName, now: Timestamp) -> Vec<(String, Tone)> {
     vec![
         plain(&name.name),
         plain(&name.zone),
-        plain(values(&name.published)),
+        plain(format_values(&name.published)),
         plain(
             name.read_at
                 .as_ref()
-                .map_or_else(|| "unknown".to_owned(), |at| ago(at, now)),
+                .map_or_else(|| "unknown".to_owned(), |at| format_age(at, now)),
         ),
         plain(changed),
         plain(holder),
@@ -213,7 +213,7 @@ fn row(name: &v1::DnsName, now: Timestamp) -> Vec<(String, Tone)> {
     ]
 }
 
-fn node(node: &v1::DnsNode) -> Vec<(String, Tone)> {
+fn node_row(node: &v1::DnsNode) -> Vec<(String, Tone)> {
     use v1::dns_node::Standing;
     let state = match node.standing() {
         Standing::InService => ("in service".to_owned(), Tone::Good),
@@ -224,7 +224,7 @@ fn node(node: &v1::DnsNode) -> Vec<(String, Tone)> {
     vec![plain(&node.id), state, plain(&node.reason)]
 }
 
-fn plan_for_people(plan: &v1::PlanDnsResponse) -> String {
+fn format_plan(plan: &v1::PlanDnsResponse) -> String {
     if plan.names.is_empty() {
         return "the spec defines no DNS records".to_owned();
     }
@@ -235,14 +235,14 @@ fn plan_for_people(plan: &v1::PlanDnsResponse) -> String {
             _ => "pending changes:",
         };
         lines.push(format!("{} (zone {}): {summary}", name.name, name.zone));
-        lines.extend(name.changes.iter().map(change));
+        lines.extend(name.changes.iter().map(format_change));
         let deferred = name.held_back.iter();
         lines.extend(deferred.map(|reason| format!("  deferred: {reason}")));
     }
     lines.join("\n")
 }
 
-fn change(change: &v1::DnsChange) -> String {
+fn format_change(change: &v1::DnsChange) -> String {
     use v1::dns_change::Action;
     let sign = match change.action() {
         Action::Create => "+",
@@ -263,30 +263,30 @@ fn change(change: &v1::DnsChange) -> String {
     };
     format!(
         "  {sign} {kind}{ttl}{identifier} {}",
-        values(std::slice::from_ref(&record))
+        format_values(std::slice::from_ref(&record))
     )
 }
 
 /// Formats the values of all record sets, except those with weight 0.
-fn values(sets: &[v1::DnsRecord]) -> String {
+fn format_values(sets: &[v1::DnsRecord]) -> String {
     let sets = sets.iter().filter(|set| set.weight != Some(0));
     let all = sets.flat_map(|set| {
         let alias = (!set.alias.is_empty()).then_some(&set.alias);
         set.values.iter().chain(alias).cloned()
     });
     let all: Vec<_> = all.collect();
-    let visible = all.get(..MAX_SHOWN).unwrap_or(&all).join(" ");
-    match all.len().saturating_sub(MAX_SHOWN) {
+    let visible = all.get(..MAX_VALUES).unwrap_or(&all).join(" ");
+    match all.len().saturating_sub(MAX_VALUES) {
         0 => visible,
         more => format!("{visible} and {more} more"),
     }
 }
 
-fn same(left: &[v1::DnsRecord], right: &[v1::DnsRecord]) -> bool {
+fn records_match(left: &[v1::DnsRecord], right: &[v1::DnsRecord]) -> bool {
     left.len() == right.len() && left.iter().all(|set| right.contains(set))
 }
 
-fn ago(time: &pbjson_types::Timestamp, now: Timestamp) -> String {
+fn format_age(time: &pbjson_types::Timestamp, now: Timestamp) -> String {
     match now.as_second().saturating_sub(time.seconds) {
         ..=0 => "now".to_owned(),
         seconds @ 1..=119 => format!("{seconds} s ago"),
@@ -337,7 +337,7 @@ mod tests {
             }],
             ..v1::ListDnsResponse::default()
         };
-        let text = for_people(&list, Timestamp::from_second(100).unwrap());
+        let text = format_list(&list, Timestamp::from_second(100).unwrap());
         for expected in [
             "192.0.2.1 192.0.2.2",
             "60 s ago, in sync",
@@ -358,7 +358,7 @@ mod tests {
             held_back: vec!["there is no such zone".into()],
             ..v1::DnsName::default()
         };
-        let row = row(&name, Timestamp::from_second(100).unwrap());
+        let row = name_row(&name, Timestamp::from_second(100).unwrap());
         assert_eq!(row[6], ("not published".to_owned(), Tone::Bad));
     }
 
@@ -386,7 +386,7 @@ mod tests {
                 held_back: Vec::new(),
             }],
         };
-        let text = plan_for_people(&plan);
+        let text = format_plan(&plan);
         for expected in [
             "+ A 30 s 192.0.2.1",
             "~ A 30 s [hafleet-shop-lb1 weight 5] 192.0.2.2",

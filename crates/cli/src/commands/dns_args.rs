@@ -2,7 +2,7 @@
 
 use clap::{Args, Subcommand};
 
-use crate::question::Consent;
+use crate::prompt::ConfirmArgs;
 
 /// Options of `dns`.
 #[derive(Debug, Args)]
@@ -25,7 +25,7 @@ pub(crate) enum DnsCommand {
         name: String,
         /// The `--yes` option.
         #[command(flatten)]
-        consent: Consent,
+        consent: ConfirmArgs,
     },
     /// Stop publishing DNS names and delete their records now. The names no longer resolve to the fleet
     Release {
@@ -36,6 +36,6 @@ pub(crate) enum DnsCommand {
         all: bool,
         /// The `--yes` option.
         #[command(flatten)]
-        consent: Consent,
+        consent: ConfirmArgs,
     },
 }

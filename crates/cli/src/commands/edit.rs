@@ -3,12 +3,12 @@
 use std::net::SocketAddr;
 
 use hafleet_api::v1::{self, spec_edit::Action};
-use hafleet_model::spec::{Finding, Spec};
+use hafleet_model::spec::{Diagnostic, Spec};
 use serde_json::{Map, Value};
 
-use super::apply::{finish, past_tests};
-use super::following::Following;
-use super::losses;
+use super::apply::{finish, with_skip_tests_hint};
+use super::write_watcher::WriteWatcher;
+use super::client_impact;
 use super::server_args::{BackendCommand, ServerEditArgs};
 use crate::client::{self, Client};
 use crate::failure::Failure;
@@ -16,7 +16,7 @@ use crate::options::{EditArgs, Target};
 use crate::print::{self, Printer};
 
 /// Adds, changes or removes a server.
-pub(crate) async fn server(
+pub(crate) async fn edit_server(
     action: Action,
     args: ServerEditArgs,
     target: &Target,
@@ -26,14 +26,14 @@ pub(crate) async fn server(
         action: action.into(),
         backend: args.server.backend,
         server: args.server.server,
-        fields: read(&args.fields)?,
+        fields: parse_fields(&args.fields)?,
         ..v1::SpecEdit::default()
     };
-    write(edit, &args.write, target, printer).await
+    submit_edit(edit, &args.write, target, printer).await
 }
 
 /// Runs a `backend` subcommand.
-pub(crate) async fn backend(
+pub(crate) async fn run_backend(
     command: BackendCommand,
     target: &Target,
     printer: Printer,
@@ -59,14 +59,14 @@ pub(crate) async fn backend(
         action: action.into(),
         backend,
         server: String::new(),
-        fields: read(&fields)?,
+        fields: parse_fields(&fields)?,
         ..v1::SpecEdit::default()
     };
-    write(edit, &args, target, printer).await
+    submit_edit(edit, &args, target, printer).await
 }
 
 /// Submits `edit` and reports the result. Prompts for confirmation first if the edit affects clients.
-pub(super) async fn write(
+pub(super) async fn submit_edit(
     edit: v1::SpecEdit,
     EditArgs {
         without_tests,
@@ -76,37 +76,37 @@ pub(super) async fn write(
     printer: Printer,
 ) -> Result<(), Failure> {
     let mut client = Client::connect(target).await?;
-    if takes(&edit) && !write.consent.yes {
-        let impact = losses::of_spec(&mut client, |current| without(current, &edit)).await;
-        write.consent.ask(impact, printer)?;
+    if is_removal(&edit) && !write.consent.yes {
+        let impact = client_impact::for_spec_change(&mut client, |current| spec_after_removal(current, &edit)).await;
+        write.consent.confirm(impact, printer)?;
     }
-    let watcher = Following::prepare(&mut client, write).await?;
+    let watcher = WriteWatcher::prepare(&mut client, write).await?;
     let expected = write.expect.map(|revision| revision.to_string());
     let request = client.request(v1::EditSpecRequest {
         edits: vec![edit],
         expected_revision: expected.unwrap_or_default(),
         comment: write.comment.clone(),
         force_without_majority: write.force_without_majority,
-        spent: client::spent(),
+        spent: client::elapsed_since_start(),
         without_tests: *without_tests,
     });
     let response = client.admin.edit_spec(request).await;
-    let response = response.map_err(|status| past_tests(Failure::from(&status), &status))?;
+    let response = response.map_err(|status| with_skip_tests_hint(Failure::from(&status), &status))?;
     let response = response.into_inner();
     for warning in &response.warnings {
-        print::note(&format!("{} (warning)", Finding::from(warning.clone())));
+        print::note(&format!("{} (warning)", Diagnostic::from(warning.clone())));
     }
     finish(client, &response, write, watcher, printer).await
 }
 
 /// Returns whether `edit` removes something or sets a weight to 0.
-fn takes(edit: &v1::SpecEdit) -> bool {
+fn is_removal(edit: &v1::SpecEdit) -> bool {
     let is_zero_weight = serde_json::from_str::<Value>(&edit.fields).map(|fields| fields["weight"] == 0);
     edit.action() == Action::Remove || (edit.action() == Action::Set && is_zero_weight.unwrap_or(false))
 }
 
 /// Returns `current` without the backend or server that `edit` takes out of service.
-fn without(current: &Spec, edit: &v1::SpecEdit) -> Spec {
+fn spec_after_removal(current: &Spec, edit: &v1::SpecEdit) -> Spec {
     let mut spec = current.clone();
     if edit.server.is_empty() {
         spec.backends.retain(|backend| backend.name != edit.backend);
@@ -121,7 +121,7 @@ fn without(current: &Spec, edit: &v1::SpecEdit) -> Spec {
 
 /// Parses `ADDRESS:PORT` and `KEY=VALUE` arguments into a JSON object of spec fields. Returns an empty string if there
 /// are none.
-fn read(args: &[String]) -> Result<String, Failure> {
+fn parse_fields(args: &[String]) -> Result<String, Failure> {
     let mut fields = Map::new();
     for arg in args {
         if let Ok(address) = arg.parse::<SocketAddr>() {
@@ -156,7 +156,7 @@ mod tests {
     fn field_values_are_parsed_as_yaml() {
         let parse = |args: &[&str]| {
             let args: Vec<_> = args.iter().map(|arg| (*arg).to_owned()).collect();
-            read(&args)
+            parse_fields(&args)
         };
         let fields = parse(&[
             "10.0.0.3:8080",

@@ -5,16 +5,16 @@ use std::time::Duration;
 
 use clap::{Args, Subcommand};
 use hafleet_api::v1;
-use hafleet_identity::{IssueRequest, PersonName, Principal, Role};
+use hafleet_identity::{IssueRequest, UserName, Principal, Role};
 use serde::Serialize;
 
 use super::pki;
-use super::pki::place::AuthorityArgs;
-use crate::client::{Client, answer};
+use super::pki::ca_directory::RootCaArgs;
+use crate::client::{Client, into_message};
 use crate::failure::Failure;
 use crate::options::{Target, long_duration};
 use crate::print::{self, Printer, plain};
-use crate::question::Consent;
+use crate::prompt::ConfirmArgs;
 
 /// The commands of `elb`.
 #[derive(Debug, Subcommand)]
@@ -37,7 +37,7 @@ pub(crate) enum KeyCommand {
         id: String,
         /// Confirmation options.
         #[command(flatten)]
-        consent: Consent,
+        consent: ConfirmArgs,
     },
 }
 
@@ -45,8 +45,8 @@ pub(crate) enum KeyCommand {
 #[derive(Debug, Args)]
 pub(crate) struct CreateArgs {
     /// User or service that owns the key
-    #[arg(long, value_name = "NAME", value_parser = |text: &str| PersonName::new(text))]
-    person: PersonName,
+    #[arg(long, value_name = "NAME", value_parser = |text: &str| UserName::new(text))]
+    person: UserName,
     /// Role: viewer for read-only access to load balancers, or admin to change them
     #[arg(long, default_value = "admin")]
     role: Role,
@@ -54,12 +54,12 @@ pub(crate) struct CreateArgs {
     #[arg(long, default_value = "365d", value_parser = long_duration, value_name = "DURATION")]
     valid_for: Duration,
     #[command(flatten)]
-    authority: AuthorityArgs,
+    authority: RootCaArgs,
 }
 
 /// A new access key, with the field names that AWS tools use.
 #[derive(Serialize)]
-struct Created {
+struct NewAccessKey {
     access_key_id: String,
     secret_access_key: String,
 }
@@ -75,21 +75,21 @@ pub(crate) async fn run(
         KeyCommand::List => {
             let mut client = Client::connect(target).await?;
             let request = client.request(v1::ListAccessKeysRequest {});
-            let list = answer(client.admin.list_access_keys(request).await)?;
-            printer.answer(&list, for_people)
+            let list = into_message(client.admin.list_access_keys(request).await)?;
+            printer.print(&list, format_keys)
         }
         KeyCommand::Remove { id, consent } => {
             let mut client = Client::connect(target).await?;
             let impact = format!(
                 "requests signed with access key {id} will be rejected, and the key cannot be restored"
             );
-            consent.ask(impact, printer)?;
+            consent.confirm(impact, printer)?;
             let request = client.request(v1::RemoveAccessKeyRequest {
                 access_key_id: id.clone(),
                 comment: String::new(),
             });
-            let response = answer(client.admin.remove_access_key(request).await)?;
-            printer.answer(&response, |_| format!("removed access key {id}"))
+            let response = into_message(client.admin.remove_access_key(request).await)?;
+            printer.print(&response, |_| format!("removed access key {id}"))
         }
     }
 }
@@ -98,7 +98,7 @@ async fn create(args: CreateArgs, target: &Target, printer: Printer) -> Result<(
     let (root_ca, directory) = args.authority.load()?;
     // Connect first, so that no certificate is issued if the fleet is unreachable.
     let mut client = Client::connect(target).await?;
-    let principal = Principal::Person {
+    let principal = Principal::User {
         name: args.person,
         role: args.role,
     };
@@ -106,10 +106,10 @@ async fn create(args: CreateArgs, target: &Target, printer: Printer) -> Result<(
         valid_for: args.valid_for,
         ..IssueRequest::new(principal.clone())
     };
-    let (_, issued) = pki::certified(&root_ca, &directory, request)?;
-    let key = Created {
-        access_key_id: format!("AKIA{}", random(b"ABCDEFGHIJKLMNOPQRSTUVWXYZ234567", 16)),
-        secret_access_key: random(
+    let (_, issued) = pki::issue_and_record(&root_ca, &directory, request)?;
+    let key = NewAccessKey {
+        access_key_id: format!("AKIA{}", random_string(b"ABCDEFGHIJKLMNOPQRSTUVWXYZ234567", 16)),
+        secret_access_key: random_string(
             b"ABCDEFGHIJKLMNOPQRSTUVWXYZabcdefghijklmnopqrstuvwxyz0123456789-_",
             40,
         ),
@@ -121,8 +121,8 @@ async fn create(args: CreateArgs, target: &Target, printer: Printer) -> Result<(
         certificate: issued.certificate_pem,
         comment: format!("access key of {principal}"),
     });
-    answer(client.admin.put_access_key(request).await)?;
-    printer.answer(&key, |key| {
+    into_message(client.admin.put_access_key(request).await)?;
+    printer.print(&key, |key| {
         format!(
             "export AWS_ACCESS_KEY_ID={}\nexport AWS_SECRET_ACCESS_KEY={}",
             key.access_key_id, key.secret_access_key
@@ -131,7 +131,7 @@ async fn create(args: CreateArgs, target: &Target, printer: Printer) -> Result<(
 }
 
 /// Returns `length` random characters from `alphabet`, whose length must be a power of two to avoid modulo bias.
-fn random(alphabet: &[u8], length: usize) -> String {
+fn random_string(alphabet: &[u8], length: usize) -> String {
     let random_char = || {
         let byte = usize::from(rand::random::<u8>());
         alphabet.get(byte % alphabet.len()).copied()
@@ -140,7 +140,7 @@ fn random(alphabet: &[u8], length: usize) -> String {
     chars.map(char::from).collect()
 }
 
-fn for_people(list: &v1::ListAccessKeysResponse) -> String {
+fn format_keys(list: &v1::ListAccessKeysResponse) -> String {
     if list.keys.is_empty() {
         return "no access keys; create one with `hafleet compat elb key create --person NAME`"
             .to_owned();

@@ -6,8 +6,8 @@ use clap::Subcommand;
 use hafleet_api::v1::{self, spec_edit::Action};
 use hafleet_model::Revision;
 
-use super::edit::write;
-use crate::client::{Client, answer};
+use super::edit::submit_edit;
+use crate::client::{Client, into_message};
 use crate::failure::Failure;
 use crate::options::{EditArgs, Target};
 use crate::print::{self, Printer, plain};
@@ -76,7 +76,7 @@ pub(crate) async fn run(
                 force,
                 ..v1::SpecEdit::default()
             };
-            write(edit, &args, target, printer).await
+            submit_edit(edit, &args, target, printer).await
         }
         FileCommand::Remove { name, write: args } => {
             let edit = v1::SpecEdit {
@@ -84,21 +84,21 @@ pub(crate) async fn run(
                 file: name,
                 ..v1::SpecEdit::default()
             };
-            write(edit, &args, target, printer).await
+            submit_edit(edit, &args, target, printer).await
         }
         FileCommand::Get { name, revision } => {
-            let response = files(name, revision, target).await?;
+            let response = fetch_files(name, revision, target).await?;
             let file = response.files.into_iter().next().unwrap_or_default();
-            printer.answer_file(&file, &file.content)
+            printer.print_file(&file, &file.content)
         }
         FileCommand::List { revision } => {
-            let response = files(String::new(), revision, target).await?;
-            printer.answer(&response, table)
+            let response = fetch_files(String::new(), revision, target).await?;
+            printer.print(&response, format_files)
         }
     }
 }
 
-async fn files(
+async fn fetch_files(
     name: String,
     revision: Option<Revision>,
     target: &Target,
@@ -109,10 +109,10 @@ async fn files(
         revision: revision.unwrap_or_default(),
         name,
     });
-    answer(client.admin.get_spec_files(request).await)
+    into_message(client.admin.get_spec_files(request).await)
 }
 
-fn table(response: &v1::GetSpecFilesResponse) -> String {
+fn format_files(response: &v1::GetSpecFilesResponse) -> String {
     if response.files.is_empty() {
         return "the spec has no files; add one with `hafleet file put NAME FILE`".to_owned();
     }

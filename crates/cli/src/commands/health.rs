@@ -1,21 +1,21 @@
 //! Formats the health summary and the problems at the top of `hafleet status`.
 
 use hafleet_api::v1::{self, problem::Level};
-use hafleet_kit::words;
+use hafleet_kit::display;
 
-use crate::layout::wrapped;
-use crate::print::within_line;
+use crate::layout::wrap;
+use crate::print::sanitize_line;
 
 /// The maximum number of problems shown in detail.
-const IN_FULL: usize = 5;
+const MAX_DETAILED_PROBLEMS: usize = 5;
 /// The column at which a problem's age is aligned, if the terminal is wide enough.
-const WIDTH: usize = 88;
-const TIME: usize = 12;
+const AGE_COLUMN: usize = 88;
+const MAX_AGE_WIDTH: usize = 12;
 /// The column at which a problem's description starts.
 const INDENT: usize = 10;
 
 /// Formats the summary line and each problem with its next step, wrapped to `width` columns if given.
-pub(crate) fn verdict(status: &v1::FleetStatus, width: Option<u16>) -> String {
+pub(crate) fn format_health(status: &v1::FleetStatus, width: Option<u16>) -> String {
     let with_level = |level: Level| {
         status
             .problems
@@ -37,27 +37,27 @@ pub(crate) fn verdict(status: &v1::FleetStatus, width: Option<u16>) -> String {
     )];
     let serious: Vec<_> = with_level(Level::Critical).chain(with_level(Level::Warning)).collect();
     let now = status.at.as_ref().map_or(0, |at| at.seconds);
-    for problem in serious.iter().take(IN_FULL) {
-        lines.extend(told(problem, now, width));
+    for problem in serious.iter().take(MAX_DETAILED_PROBLEMS) {
+        lines.extend(format_problem(problem, now, width));
     }
-    if let Some(remaining) = serious.get(IN_FULL..).filter(|remaining| !remaining.is_empty()) {
+    if let Some(remaining) = serious.get(MAX_DETAILED_PROBLEMS..).filter(|remaining| !remaining.is_empty()) {
         let ids: Vec<_> = remaining.iter().map(|problem| problem.id.as_str()).collect();
         let remaining = format!(
             "and {} more ({}); run `hafleet check health` for the full list",
             remaining.len(),
             ids.join(", ")
         );
-        lines.push(wrapped(&remaining, INDENT, width));
+        lines.push(wrap(&remaining, INDENT, width));
     }
     let mut ids: Vec<&str> = Vec::new();
-    for problem in serious.iter().take(IN_FULL) {
+    for problem in serious.iter().take(MAX_DETAILED_PROBLEMS) {
         if !ids.contains(&problem.id.as_str()) {
             ids.push(&problem.id);
         }
     }
     if !ids.is_empty() {
         // Commands are not wrapped, so that they can be copied.
-        let ids = within_line(&ids.join(" "));
+        let ids = sanitize_line(&ids.join(" "));
         lines.push(format!("details   $ hafleet explain {ids}"));
     }
     let notices: Vec<_> = with_level(Level::Information)
@@ -65,38 +65,38 @@ pub(crate) fn verdict(status: &v1::FleetStatus, width: Option<u16>) -> String {
         .collect();
     if !notices.is_empty() {
         let notices = format!("info      {}", notices.join("; "));
-        lines.push(wrapped(&notices, INDENT, width));
+        lines.push(wrap(&notices, INDENT, width));
     }
     lines.join("\n")
 }
 
-fn told(problem: &v1::Problem, now: i64, width: Option<u16>) -> Vec<String> {
+fn format_problem(problem: &v1::Problem, now: i64, width: Option<u16>) -> Vec<String> {
     let level = match problem.level() {
         Level::Critical => "CRITICAL",
         _ => "WARNING",
     };
     let age = problem.since.as_ref().map(|age| {
         let seconds = now.saturating_sub(age.seconds).max(0);
-        format!("for {}", words::span(seconds.unsigned_abs()))
+        format!("for {}", display::format_seconds(seconds.unsigned_abs()))
     });
-    let headline = within_line(&format!("{level:<8}  {}", problem.sentence));
-    let age_column = width.map_or(WIDTH, |width| usize::from(width).saturating_sub(TIME));
-    let age_column = age_column.min(WIDTH);
+    let headline = sanitize_line(&format!("{level:<8}  {}", problem.sentence));
+    let age_column = width.map_or(AGE_COLUMN, |width| usize::from(width).saturating_sub(MAX_AGE_WIDTH));
+    let age_column = age_column.min(AGE_COLUMN);
     let headline = match age {
         Some(age) => format!("{headline:<age_column$}  {age}"),
         None => headline,
     };
-    let mut lines = vec![wrapped(&headline, INDENT, width)];
+    let mut lines = vec![wrap(&headline, INDENT, width)];
     if !problem.cause.is_empty() {
-        let cause = within_line(&format!("          {}", problem.cause));
-        lines.push(wrapped(&cause, INDENT, width));
+        let cause = sanitize_line(&format!("          {}", problem.cause));
+        lines.push(wrap(&cause, INDENT, width));
     }
-    let next_step = within_line(&problem.next_step);
+    let next_step = sanitize_line(&problem.next_step);
     if next_step.starts_with("hafleet ") {
         // Commands are not wrapped, so that they can be copied.
         lines.push(format!("          $ {next_step}"));
     } else if !next_step.is_empty() {
-        lines.push(wrapped(&format!("          {next_step}"), INDENT, width));
+        lines.push(wrap(&format!("          {next_step}"), INDENT, width));
     }
     lines
 }
@@ -137,20 +137,20 @@ mod tests {
     #[test]
     fn first_line_summarises_health() {
         assert_eq!(
-            verdict(&status(Vec::new()), None),
+            format_health(&status(Vec::new()), None),
             "shop: healthy (as seen by lb1)"
         );
         let old = v1::FleetStatus {
             judged: false,
             ..status(Vec::new())
         };
-        let output = verdict(&old, None);
+        let output = format_health(&old, None);
         assert!(output.contains("health unknown"), "{output}");
         let problems = vec![
             problem("a", Level::Critical),
             problem("b", Level::Information),
         ];
-        let output = verdict(&status(problems), None);
+        let output = format_health(&status(problems), None);
         let lines: Vec<_> = output.lines().collect();
         assert_eq!(lines[0], "shop: 1 critical problem affects clients (as seen by lb1)");
         assert!(
@@ -164,7 +164,7 @@ mod tests {
 
     #[test]
     fn long_problem_list_is_truncated() {
-        let output = verdict(&status(vec![problem("a", Level::Warning); 9]), None);
+        let output = format_health(&status(vec![problem("a", Level::Warning); 9]), None);
         assert_eq!(output.lines().count(), 1 + 5 * 3 + 2);
         assert!(output.contains("and 4 more"), "{output}");
     }
@@ -176,7 +176,7 @@ mod tests {
             next_step: "hafleet rollback 1.6 --expect 1.7 --wait 30s -m 'clients of site got errors since 1.7'".into(),
             ..problem("errors", Level::Critical)
         };
-        let output = verdict(&status(vec![long.clone()]), Some(80));
+        let output = format_health(&status(vec![long.clone()]), Some(80));
         let (commands, others): (Vec<_>, Vec<_>) =
             output.lines().partition(|line| line.contains("$ hafleet"));
         assert!(

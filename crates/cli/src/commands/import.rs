@@ -5,20 +5,20 @@ use std::path::{Path, PathBuf};
 
 use hafleet_haproxy::Sandbox;
 use hafleet_haproxy::import::{
-    Bases, FoundFile, Import, Kept, Readers, TakenIn, found_files, import, renamed,
+    BaseDirs, ReferencedFile, Import, ImportNote, FileAudience, ImportedFiles, referenced_files, import, rename_files,
 };
 use hafleet_haproxy::text::FileKind;
-use hafleet_model::spec::Finding;
+use hafleet_model::spec::Diagnostic;
 use serde_json::{Value, json};
 
-use super::check::context;
+use super::check::local_node_context;
 use crate::args::ImportArgs;
 use crate::failure::Failure;
 use crate::print::{self, Printer};
 use crate::spec_file::SpecFile;
 
 /// The maximum size of a file that is inlined in the spec, in bytes and lines.
-const SHORT: (usize, usize) = (4096, 100);
+const MAX_INLINE_SIZE: (usize, usize) = (4096, 100);
 
 /// Prints the spec that is equivalent to a haproxy.cfg. Parts that remain raw text are reported on standard error.
 pub(crate) fn run(args: &ImportArgs, printer: Printer) -> Result<(), Failure> {
@@ -30,72 +30,72 @@ pub(crate) fn run(args: &ImportArgs, printer: Printer) -> Result<(), Failure> {
         )));
     };
     let referenced = match args.leave_files {
-        true => Named::default(),
-        false => Named::of(&text, args)?,
+        true => ReferencedFiles::default(),
+        false => ReferencedFiles::collect(&text, args)?,
     };
-    let node = context(None, &args.certificate_dir, [127, 0, 0, 1].into())?;
-    let text = renamed(&text, &referenced.names);
-    let Import { mut spec, mut kept } = import(&text, &node, &Sandbox::of_this_program());
+    let node = local_node_context(None, &args.certificate_dir, [127, 0, 0, 1].into())?;
+    let text = rename_files(&text, &referenced.names);
+    let Import { mut spec, notes: mut kept } = import(&text, &node, &Sandbox::current_exe());
     if let (Value::Object(spec), false) = (&mut spec, referenced.files.is_empty()) {
         spec.insert("files".to_owned(), json!(referenced.files));
     }
     // Do not report a file twice. The importer already reports the certificates of binds.
-    let mut skipped = referenced.kept;
-    let mentions = |kept: &Kept, file: &str| kept.message.split(' ').any(|word| word == file);
+    let mut skipped = referenced.skipped;
+    let mentions = |kept: &ImportNote, file: &str| kept.message.split(' ').any(|word| word == file);
     skipped.retain(|(file, _)| !kept.iter().any(|kept| mentions(kept, file)));
     kept.extend(skipped.into_iter().map(|(_, kept)| kept));
     kept.sort_by_key(|kept| kept.line);
     for part in kept {
         let message = format!("line {}: {}", part.line, part.message);
-        print::note(&file.told(&Finding::new("haproxy_cfg", message)));
+        print::note(&file.format_diagnostic(&Diagnostic::new("haproxy_cfg", message)));
     }
     let yaml = serde_saphyr::to_string(&spec).map_err(anyhow::Error::from)?;
-    printer.answer_file(&spec, &yaml)
+    printer.print_file(&spec, &yaml)
 }
 
 /// The files that a haproxy.cfg references.
 #[derive(Default)]
-struct Named {
+struct ReferencedFiles {
     /// The entries for the spec's `files`.
     files: BTreeMap<String, Value>,
     /// The name of each imported file in the spec, keyed by its name in the configuration.
     names: BTreeMap<String, String>,
     /// The files that are not imported and must exist on each node, with the reason.
-    kept: Vec<(String, Kept)>,
+    skipped: Vec<(String, ImportNote)>,
 }
 
-impl Named {
+impl ReferencedFiles {
     /// Reads the files that `text` references. `args.files` are the paths from which `text` was read.
-    fn of(text: &str, args: &ImportArgs) -> Result<Self, Failure> {
+    fn collect(text: &str, args: &ImportArgs) -> Result<Self, Failure> {
         let working_dir = std::env::current_dir().map_err(anyhow::Error::from)?;
         let first = args.files.first().map_or(Path::new("-"), PathBuf::as_path);
         let config_dir = match first.is_dir() {
             true => first,
             false => first.parent().unwrap_or(first),
         };
-        let bases = Bases {
+        let bases = BaseDirs {
             config: working_dir.join(config_dir),
-            start: working_dir.clone(),
+            working_dir: working_dir.clone(),
         };
-        let (mut referenced, mut imported) = (Self::default(), TakenIn::default());
-        for file in found_files(text, &bases) {
+        let (mut referenced, mut imported) = (Self::default(), ImportedFiles::default());
+        for file in referenced_files(text, &bases) {
             // Nodes already have the files in the certificate directory.
             if Path::new(&file.name).starts_with(&args.certificate_dir) {
                 continue;
             }
-            match content(&file) {
+            match read_importable(&file) {
                 Ok(content) => {
                     let parent_name = file.path.parent().and_then(Path::file_name);
                     let qualifier = parent_name.unwrap_or_default().to_string_lossy();
                     let name = imported.add(&file.path, file.kind, &content, &qualifier);
-                    let entry = entry(&content, &file.path, &working_dir);
+                    let entry = file_entry(&content, &file.path, &working_dir);
                     referenced.files.insert(name.clone(), entry);
                     referenced.names.insert(file.name, name);
                 }
                 Err(reason) => {
                     let message = format!("{} was not imported and must exist on each node: {reason}", file.name);
                     let line = file.line;
-                    referenced.kept.push((file.name, Kept { line, message }));
+                    referenced.skipped.push((file.name, ImportNote { line, message }));
                 }
             }
         }
@@ -107,24 +107,24 @@ impl Named {
 ///
 /// # Errors
 /// Returns the reason if the file cannot be imported.
-fn content(file: &FoundFile) -> Result<String, String> {
+fn read_importable(file: &ReferencedFile) -> Result<String, String> {
     let certificate_hint = "use `hafleet certificate put` to distribute certificates and keys to all nodes";
     match file.kind {
         FileKind::Certificate | FileKind::CertificateList => Err(certificate_hint.to_owned()),
-        kind if kind.is_for_spec() => file.read(Readers::Same),
+        kind if kind.is_allowed_in_spec() => file.read(FileAudience::Caller),
         _ => Err("a spec can contain only maps, lists, Lua scripts, error pages and CA certificates".to_owned()),
     }
 }
 
 /// Returns whether `content` is small enough to be inlined in the spec.
-pub(crate) fn is_short(content: &str) -> bool {
-    let (bytes, lines) = SHORT;
+pub(crate) fn fits_inline(content: &str) -> bool {
+    let (bytes, lines) = MAX_INLINE_SIZE;
     content.len() <= bytes && content.lines().count() <= lines
 }
 
 /// Builds an entry of the spec's `files`: the content of a small file, or otherwise its path relative to `spec_dir`.
-fn entry(content: &str, path: &Path, spec_dir: &Path) -> Value {
-    if is_short(content) {
+fn file_entry(content: &str, path: &Path, spec_dir: &Path) -> Value {
+    if fits_inline(content) {
         return json!(content);
     }
     let from = path.strip_prefix(spec_dir).unwrap_or(path);

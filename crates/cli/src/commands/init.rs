@@ -7,33 +7,33 @@ use std::time::Duration;
 use anyhow::Context as _;
 use clap::Args;
 use hafleet_agent::Config;
-use hafleet_haproxy::serving::{Serving, Starter};
+use hafleet_haproxy::instances::{HaproxyInstance, Supervisor};
 use hafleet_identity::{
-    Authority, ConnectError, Credentials, Expected, IdentityFiles, IssueRequest, JoinToken,
-    PersonName, Principal, Role,
+    RootCa, ConnectError, Credentials, ExpectedPeer, IdentityFiles, IssueRequest, JoinToken,
+    UserName, Principal, Role,
 };
 use hafleet_kit::file;
 use hafleet_model::{FleetName, NodeId};
 use serde::Serialize;
 
 use super::pki::args::JoinArgs;
-use super::pki::place::MADE_BY_INIT as ROOT_CA_DIR;
-use super::pki::{certified, issuer, join, lists};
-use crate::client::{no_endpoint, usual_identity, with_port};
+use super::pki::ca_directory::INIT_CA_DIR as ROOT_CA_DIR;
+use super::pki::{issue_and_record, intermediate_ca, join, crl_files};
+use crate::client::{connection_failure, default_identity_dir, with_default_port};
 use crate::failure::{Exit, Failure};
-use crate::options::{AGENT_FILE, Target};
+use crate::options::{AGENT_CONFIG_PATH, Target};
 use crate::print::Printer;
-use crate::{identity, question, systemd};
+use crate::{identity, prompt, systemd};
 
 /// The directory of the node's identity, in which the agent renews its certificate.
-const IDENTITY: &str = "/var/lib/hafleet/identity";
+const NODE_IDENTITY_DIR: &str = "/var/lib/hafleet/identity";
 /// The default port of the join listener.
-const ISSUER_PORT: u16 = 7441;
-const DAY: u64 = 86_400;
+const JOIN_PORT: u16 = 7441;
+const SECONDS_PER_DAY: u64 = 86_400;
 /// The lifetime of certificates that the root CA issues.
-pub(crate) const A_YEAR: Duration = Duration::from_secs(365 * DAY);
+pub(crate) const ROOT_ISSUED_CERT_LIFETIME: Duration = Duration::from_secs(365 * SECONDS_PER_DAY);
 /// A documentation address (RFC 5737), used only for a route lookup. No packet is sent to it.
-const ELSEWHERE: &str = "192.0.2.1:9";
+const ROUTE_PROBE_ADDRESS: &str = "192.0.2.1:9";
 
 /// Options of `init`.
 #[derive(Debug, Args)]
@@ -68,7 +68,7 @@ pub(crate) struct InitArgs {
 
 /// The output of `init`.
 #[derive(Serialize)]
-struct Made {
+struct InitOutput {
     node: String,
     fleet: String,
     address: IpAddr,
@@ -90,41 +90,41 @@ pub(crate) async fn run(args: &InitArgs, target: &Target, printer: Printer) -> R
             "init must run as root, because it writes /etc/hafleet and starts a service",
         ));
     }
-    if Path::new(AGENT_FILE).exists() {
-        return return_to_fleet(args, target, printer).await;
+    if Path::new(AGENT_CONFIG_PATH).exists() {
+        return rejoin_fleet(args, target, printer).await;
     }
     if !args.no_start {
         // Fail before anything is written if the binary cannot be used in a unit.
-        systemd::program_for_unit()?;
+        systemd::binary_for_new_unit()?;
     }
     let (credentials, agent_config, mut next_steps) = match &args.join {
         Some(_) => join_fleet(args, target).await?,
-        None => begin(&args.fleet, args)?,
+        None => create_fleet(&args.fleet, args)?,
     };
     let identity = credentials.identity();
     let Principal::Node(node) = &identity.principal else {
         return Err(Failure::invalid(format_args!(
-            "{IDENTITY} is the identity of {identity}, which is not a node"
+            "{NODE_IDENTITY_DIR} is the identity of {identity}, which is not a node"
         )));
     };
-    write(Path::new(AGENT_FILE), &agent_config)?;
+    write_public_file(Path::new(AGENT_CONFIG_PATH), &agent_config)?;
     let serving = match args.witness {
         // A witness does not manage HAProxy, so it ignores running processes.
         true => Vec::new(),
-        false => Serving::find(),
+        false => HaproxyInstance::find(),
     };
     let existing = serving.into_iter().find(|haproxy| {
-        let is_unmanaged = haproxy.starter != Starter::Agent;
+        let is_unmanaged = haproxy.supervisor != Supervisor::Agent;
         is_unmanaged && !haproxy.ports().is_empty()
     });
-    let existing_name = existing.map(|haproxy| match haproxy.starter {
-        Starter::Unit(unit) => unit,
+    let existing_name = existing.map(|haproxy| match haproxy.supervisor {
+        Supervisor::Unit(unit) => unit,
         _ => format!("HAProxy (process {})", haproxy.process.pid),
     });
-    let started = existing_name.is_none() && !args.no_start && systemd::is_there();
+    let started = existing_name.is_none() && !args.no_start && systemd::is_booted();
     if started {
         systemd::install_agent()?;
-        systemd::give_to_agent(Path::new(IDENTITY))?;
+        systemd::chown_to_agent(Path::new(NODE_IDENTITY_DIR))?;
         systemd::start_agent().await?;
     }
     if let Some(existing_name) = &existing_name {
@@ -135,8 +135,8 @@ pub(crate) async fn run(args: &InitArgs, target: &Target, printer: Printer) -> R
     } else if !started {
         next_steps.insert(0, "To start the agent: hafleet agent".to_owned());
     }
-    let address = Config::load(Path::new(AGENT_FILE));
-    let output = Made {
+    let address = Config::load(Path::new(AGENT_CONFIG_PATH));
+    let output = InitOutput {
         node: node.to_string(),
         fleet: identity.fleet.to_string(),
         address: address.map_err(Failure::invalid)?.address().ip(),
@@ -145,7 +145,7 @@ pub(crate) async fn run(args: &InitArgs, target: &Target, printer: Printer) -> R
         witness: args.witness,
         next: next_steps,
     };
-    printer.answer(&output, |output| {
+    printer.print(&output, |output| {
         let role = if output.witness { " (witness)" } else { "" };
         let mut lines = vec![format!(
             "This machine is node {}{role} in fleet {}, at {}.",
@@ -157,29 +157,29 @@ pub(crate) async fn run(args: &InitArgs, target: &Target, printer: Printer) -> R
 }
 
 /// Obtains a new identity for an existing node, if the fleet no longer accepts its current identity.
-async fn return_to_fleet(
+async fn rejoin_fleet(
     args: &InitArgs,
     target: &Target,
     printer: Printer,
 ) -> Result<(), Failure> {
-    let config = Config::load(Path::new(AGENT_FILE)).map_err(Failure::invalid)?;
+    let config = Config::load(Path::new(AGENT_CONFIG_PATH)).map_err(Failure::invalid)?;
     let node = &config.node_id;
     let already_initialised = |detail: &str| {
-        let message = format!("{AGENT_FILE} exists: this machine is already node {node}{detail}");
+        let message = format!("{AGENT_CONFIG_PATH} exists: this machine is already node {node}{detail}");
         Err(Failure::new(Exit::Refused, message))
     };
     let Some(host) = &args.join else {
         return already_initialised("");
     };
-    let (name, join_address) = parted(host);
+    let (name, join_address) = parse_join_host(host);
     if let Ok(current) = hafleet_agent::own_credentials(&config) {
-        match hafleet_identity::connect(&current, &with_port(&name), Expected::AnyNode).await {
+        match hafleet_identity::connect(&current, &with_default_port(&name), ExpectedPeer::AnyNode).await {
             Ok(_) => return already_initialised(&format!(", and {name} accepts its certificate")),
-            Err(ConnectError::RefusedByUs { .. } | ConnectError::RefusedByThem { .. }) => {}
-            Err(error) => return Err(no_endpoint(&[error])),
+            Err(ConnectError::RejectedLocally { .. } | ConnectError::RejectedByPeer { .. }) => {}
+            Err(error) => return Err(connection_failure(&[error])),
         }
     }
-    let token = token(args, &name)?;
+    let token = read_or_prompt_token(args, &name)?;
     if token.node.as_ref() != Some(node) {
         return Err(Failure::invalid(format_args!(
             "this machine is node {node}, but the token was not created for that node; run `hafleet \
@@ -198,10 +198,10 @@ async fn return_to_fleet(
         ca: config.tls.ca.clone(),
         ..IdentityFiles::from_directory(&directory)
     };
-    private_directory(&directory)?;
-    let credentials = join::obtain(&token, &join, &files, target.call_timeout()).await?;
-    systemd::give_to_agent(&directory)?;
-    let output = Made {
+    create_private_directory(&directory)?;
+    let credentials = join::obtain_certificate(&token, &join, &files, target.call_timeout()).await?;
+    systemd::chown_to_agent(&directory)?;
+    let output = InitOutput {
         node: node.to_string(),
         fleet: config.fleet.to_string(),
         address: config.address().ip(),
@@ -210,8 +210,8 @@ async fn return_to_fleet(
         witness: config.witness,
         next: Vec::new(),
     };
-    let expiry = credentials.facts().not_after;
-    printer.answer(&output, |output| {
+    let expiry = credentials.certificate_details().not_after;
+    printer.print(&output, |output| {
         format!(
             "{} has a new certificate, valid until {expiry}. A running agent uses it immediately and \
              renews it automatically.",
@@ -223,14 +223,14 @@ async fn return_to_fleet(
 /// Creates a fleet's root CA and intermediate CA, and the identities of its first node and admin.
 ///
 /// Returns the node's credentials, the agent configuration and the next steps for the user.
-fn begin(
+fn create_fleet(
     fleet: &FleetName,
     args: &InitArgs,
 ) -> Result<(Credentials, String, Vec<String>), Failure> {
-    let node = args.node.clone().map_or_else(own_name, Ok)?;
+    let node = args.node.clone().map_or_else(node_id_from_hostname, Ok)?;
     let address = match args.address {
         Some(address) => address,
-        None => outward(ELSEWHERE).ok_or_else(|| {
+        None => source_address(ROUTE_PROBE_ADDRESS).ok_or_else(|| {
             Failure::invalid("cannot detect this machine's address, because it has no default route; specify it with --address IP")
         })?,
     };
@@ -241,44 +241,44 @@ fn begin(
             format!("{ROOT_CA_DIR} already contains the root CA of a fleet; move it away first"),
         ));
     }
-    let root_ca = Authority::create(fleet.clone()).map_err(anyhow::Error::from)?;
-    private_directory(directory)?;
+    let root_ca = RootCa::create(fleet.clone()).map_err(anyhow::Error::from)?;
+    create_private_directory(directory)?;
     root_ca.save(directory).map_err(Failure::invalid)?;
     let issue = |principal: Principal, addresses: Vec<IpAddr>, out: &Path| -> Result<(), Failure> {
         let request = IssueRequest {
             addresses,
-            valid_for: A_YEAR,
+            valid_for: ROOT_ISSUED_CERT_LIFETIME,
             ..IssueRequest::new(principal)
         };
-        let (revocations, issued) = certified(&root_ca, directory, request)?;
-        private_directory(out)?;
+        let (revocations, issued) = issue_and_record(&root_ca, directory, request)?;
+        create_private_directory(out)?;
         let files = issued
             .save(root_ca.certificate_pem(), out)
             .map_err(Failure::invalid)?;
-        lists::put(&revocations, &files)
+        crl_files::save_with_identity(&revocations, &files)
     };
     issue(
         Principal::Node(node.clone()),
         vec![address],
-        Path::new(IDENTITY),
+        Path::new(NODE_IDENTITY_DIR),
     )?;
-    issuer::lay(&issuer::make(&root_ca, directory)?, Path::new(IDENTITY))?;
+    intermediate_ca::stage(&intermediate_ca::create(&root_ca, directory)?, Path::new(NODE_IDENTITY_DIR))?;
     let mut next_steps = Vec::new();
-    if let Some(admin_dir) = usual_identity().filter(|admin_dir| !admin_dir.exists()) {
-        let name = PersonName::new(identity::own_name()).map_err(Failure::invalid)?;
+    if let Some(admin_dir) = default_identity_dir().filter(|admin_dir| !admin_dir.exists()) {
+        let name = UserName::new(identity::current_user_name()).map_err(Failure::invalid)?;
         next_steps.push(format!(
             "You are the admin {name}. Your identity is in {}.",
             admin_dir.display()
         ));
         let role = Role::Admin;
-        issue(Principal::Person { name, role }, Vec::new(), &admin_dir)?;
+        issue(Principal::User { name, role }, Vec::new(), &admin_dir)?;
     }
     next_steps.push(format!(
         "Move {ROOT_CA_DIR} to a secure machine that is not a load balancer: its key can impersonate any node or user."
     ));
     next_steps.push("To add a node: hafleet node token".to_owned());
-    let agent_config = agent_file(&node, fleet, address, &address.to_string());
-    Ok((own_credentials()?, agent_config, next_steps))
+    let agent_config = render_agent_config(&node, fleet, address, &address.to_string());
+    Ok((load_node_credentials()?, agent_config, next_steps))
 }
 
 /// Joins a fleet with a token, or reuses the identity that an interrupted attempt left behind. Returns the same as
@@ -288,38 +288,38 @@ async fn join_fleet(
     target: &Target,
 ) -> Result<(Credentials, String, Vec<String>), Failure> {
     let host = args.join.clone().unwrap_or_default();
-    let (name, join_address) = parted(&host);
-    let credentials = if Path::new(IDENTITY).join("cert.pem").exists() {
-        own_credentials()?
+    let (name, join_address) = parse_join_host(&host);
+    let credentials = if Path::new(NODE_IDENTITY_DIR).join("cert.pem").exists() {
+        load_node_credentials()?
     } else {
-        let token = token(args, &name)?;
+        let token = read_or_prompt_token(args, &name)?;
         let node = match (&token.node, &args.node) {
             (Some(_), _) => None,
             (None, Some(node)) => Some(node.clone()),
-            (None, None) => Some(own_name()?),
+            (None, None) => Some(node_id_from_hostname()?),
         };
-        private_directory(Path::new(IDENTITY))?;
+        create_private_directory(Path::new(NODE_IDENTITY_DIR))?;
         let join = JoinArgs {
             token_file: None,
             node,
             address: args.address.into_iter().collect(),
             issuer: Some(join_address),
-            out: IDENTITY.into(),
+            out: NODE_IDENTITY_DIR.into(),
         };
-        let files = IdentityFiles::from_directory(Path::new(IDENTITY));
-        join::obtain(&token, &join, &files, target.call_timeout()).await?
+        let files = IdentityFiles::from_directory(Path::new(NODE_IDENTITY_DIR));
+        join::obtain_certificate(&token, &join, &files, target.call_timeout()).await?
     };
     let Principal::Node(node) = credentials.identity().principal.clone() else {
         return Err(Failure::invalid(format_args!(
-            "{IDENTITY} is not a node identity"
+            "{NODE_IDENTITY_DIR} is not a node identity"
         )));
     };
-    let certified_addresses = credentials.facts().addresses;
+    let certified_addresses = credentials.certificate_details().addresses;
     let address = args.address.or(certified_addresses.first().copied());
     let address = address.ok_or_else(|| {
         Failure::invalid("the certificate contains no address; specify this machine's address with --address IP")
     })?;
-    let mut agent_config = agent_file(&node, &credentials.identity().fleet, address, &name);
+    let mut agent_config = render_agent_config(&node, &credentials.identity().fleet, address, &name);
     let mut next_steps = Vec::new();
     if args.witness {
         agent_config.insert_str(0, "witness = true\n");
@@ -330,31 +330,31 @@ async fn join_fleet(
 }
 
 /// Reads the join token from `--token-file` or the environment, or prompts for it.
-fn token(args: &InitArgs, host: &str) -> Result<JoinToken, Failure> {
-    let is_given = args.token_file.is_some() || std::env::var_os(join::VARIABLE).is_some();
-    if is_given || !question::can_ask() {
-        return join::token(args.token_file.as_deref());
+fn read_or_prompt_token(args: &InitArgs, host: &str) -> Result<JoinToken, Failure> {
+    let is_given = args.token_file.is_some() || std::env::var_os(join::TOKEN_ENV_VAR).is_some();
+    if is_given || !prompt::is_interactive() {
+        return join::read_token(args.token_file.as_deref());
     }
-    let line = question::line(&format!(
+    let line = prompt::read_line(&format!(
         "Join token (from `hafleet node token` on {host}): "
     ));
     line.unwrap_or_default().parse().map_err(Failure::invalid)
 }
 
 /// Parses `HOST[:PORT]` into a seed and the address of its join listener.
-fn parted(text: &str) -> (String, String) {
+fn parse_join_host(text: &str) -> (String, String) {
     let is_v6 = text.parse::<std::net::Ipv6Addr>().is_ok();
     match text.rsplit_once(':') {
         Some((host, port)) if !is_v6 && port.parse::<u16>().is_ok() => {
             (host.trim_matches(['[', ']']).to_owned(), text.to_owned())
         }
-        _ if is_v6 => (text.to_owned(), format!("[{text}]:{ISSUER_PORT}")),
-        _ => (text.to_owned(), format!("{text}:{ISSUER_PORT}")),
+        _ if is_v6 => (text.to_owned(), format!("[{text}]:{JOIN_PORT}")),
+        _ => (text.to_owned(), format!("{text}:{JOIN_PORT}")),
     }
 }
 
-fn agent_file(node: &NodeId, fleet: &FleetName, address: IpAddr, seed: &str) -> String {
-    let files = IdentityFiles::from_directory(Path::new(IDENTITY));
+fn render_agent_config(node: &NodeId, fleet: &FleetName, address: IpAddr, seed: &str) -> String {
+    let files = IdentityFiles::from_directory(Path::new(NODE_IDENTITY_DIR));
     format!(
         "node_id = \"{node}\"\nfleet = \"{fleet}\"\naddress = \"{address}\"\nseeds = [{seed:?}]\n\n[tls]\nca = {:?}\n\
          certificate = {:?}\nkey = {:?}\n",
@@ -362,12 +362,12 @@ fn agent_file(node: &NodeId, fleet: &FleetName, address: IpAddr, seed: &str) -> 
     )
 }
 
-fn own_credentials() -> Result<Credentials, Failure> {
-    let files = IdentityFiles::from_directory(Path::new(IDENTITY));
+fn load_node_credentials() -> Result<Credentials, Failure> {
+    let files = IdentityFiles::from_directory(Path::new(NODE_IDENTITY_DIR));
     Credentials::load(&files).map_err(Failure::invalid)
 }
 
-fn own_name() -> Result<NodeId, Failure> {
+fn node_id_from_hostname() -> Result<NodeId, Failure> {
     let uname = rustix::system::uname();
     let hostname = uname.nodename().to_string_lossy().into_owned();
     NodeId::new(hostname).map_err(|error| {
@@ -378,22 +378,22 @@ fn own_name() -> Result<NodeId, Failure> {
 }
 
 /// Returns the source address that this machine would use to reach `destination`.
-fn outward(destination: &str) -> Option<IpAddr> {
+fn source_address(destination: &str) -> Option<IpAddr> {
     let socket = UdpSocket::bind("0.0.0.0:0").ok()?;
     socket.connect(destination).ok()?;
     let source = socket.local_addr().ok()?.ip();
     (!source.is_unspecified()).then_some(source)
 }
 
-fn private_directory(path: &Path) -> Result<(), Failure> {
-    let result = file::make_directory(file::directory_of(path));
-    let result = result.and_then(|()| file::make_private_directory(path));
+fn create_private_directory(path: &Path) -> Result<(), Failure> {
+    let result = file::create_dir_all(file::parent_directory(path));
+    let result = result.and_then(|()| file::create_private_dir(path));
     Ok(result.with_context(|| path.display().to_string())?)
 }
 
-fn write(path: &Path, text: &str) -> Result<(), Failure> {
+fn write_public_file(path: &Path, text: &str) -> Result<(), Failure> {
     if let Some(directory) = path.parent() {
-        file::make_directory(directory).with_context(|| directory.display().to_string())?;
+        file::create_dir_all(directory).with_context(|| directory.display().to_string())?;
     }
     let result = file::write(path, text.as_bytes(), file::PUBLIC);
     Ok(result.with_context(|| path.display().to_string())?)
@@ -406,7 +406,7 @@ mod tests {
     #[test]
     fn join_host_yields_seed_and_join_address() {
         let parse = |text: &str| {
-            let (seed, join_address) = parted(text);
+            let (seed, join_address) = parse_join_host(text);
             format!("{seed} {join_address}")
         };
         assert_eq!(parse("lb1"), "lb1 lb1:7441");

@@ -6,18 +6,18 @@ use hafleet_api::v1;
 use hafleet_model::NodeId;
 use tonic::Request;
 
-use super::members_args::{ForgetArgs, LeaveArgs};
-use super::node_drain::{self, Until};
-use super::overrides::finish;
-use crate::client::{Client, answer};
+use super::members_args::{RemoveNodeArgs, LeaveArgs};
+use super::node_drain::{self, DrainStage};
+use super::overrides::report_override_write;
+use crate::client::{Client, into_message};
 use crate::failure::Failure;
-use crate::options::SmallWriteArgs;
+use crate::options::BasicWriteArgs;
 use crate::options::Target;
 use crate::print::Printer;
 use crate::progress::Progress;
 
 /// The minimum timeout of `LeaveFleet`. A leadership handover can take longer than the default RPC timeout.
-const LEAVING: Duration = Duration::from_secs(30);
+const LEAVE_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// Drains a node and then removes it from the fleet.
 pub(crate) async fn leave(
@@ -30,29 +30,29 @@ pub(crate) async fn leave(
     let request = client.request(v1::GetNodeRequest {
         node_id: node_id.unwrap_or_default(),
     });
-    let detail = answer(client.admin.get_node(request).await)?;
+    let detail = into_message(client.admin.get_node(request).await)?;
     let node = detail.node.clone().unwrap_or_default();
     let id: NodeId = node.id.parse().map_err(Failure::invalid)?;
-    args.consent.ask(harm(&id, &detail, args), printer)?;
+    args.consent.confirm(describe_impact(&id, &detail, args), printer)?;
     if !args.now && !node.witness {
         drain(&mut client, &id, args).await?;
     }
-    let progress = Progress::begin(format!("{id} is leaving the fleet"));
+    let progress = Progress::start(format!("{id} is leaving the fleet"));
     let mut request = Request::new(v1::LeaveFleetRequest {
         node_id: id.to_string(),
         comment: args.write.comment.clone(),
         force_without_majority: args.write.force_without_majority,
         stop_haproxy: args.stop_haproxy,
     });
-    request.set_timeout(target.call_timeout().max(LEAVING));
-    let response = answer(client.admin.leave_fleet(request).await);
+    request.set_timeout(target.call_timeout().max(LEAVE_TIMEOUT));
+    let response = into_message(client.admin.leave_fleet(request).await);
     drop(progress);
-    let write = conditions(&args.write);
-    finish(&response?, &format!("{id} has left the fleet"), &write, printer)
+    let write = to_write_args(&args.write);
+    report_override_write(&response?, &format!("{id} has left the fleet"), &write, printer)
 }
 
 /// Describes what stops when the node leaves, for the confirmation prompt.
-fn harm(id: &NodeId, detail: &v1::NodeDetail, args: &LeaveArgs) -> String {
+fn describe_impact(id: &NodeId, detail: &v1::NodeDetail, args: &LeaveArgs) -> String {
     let is_witness = detail.node.as_ref().is_some_and(|node| node.witness);
     let connections = detail.connections().unwrap_or_default();
     let effect = match (is_witness, args.stop_haproxy) {
@@ -71,7 +71,7 @@ fn harm(id: &NodeId, detail: &v1::NodeDetail, args: &LeaveArgs) -> String {
 /// disconnected.
 async fn drain(client: &mut Client, id: &NodeId, args: &LeaveArgs) -> Result<(), Failure> {
     let request = client.request(v1::ListDnsRequest {});
-    let list = answer(client.admin.list_dns(request).await)?;
+    let list = into_message(client.admin.list_dns(request).await)?;
     if list.names.is_empty() && !args.stop_haproxy {
         return Ok(());
     }
@@ -81,10 +81,10 @@ async fn drain(client: &mut Client, id: &NodeId, args: &LeaveArgs) -> Result<(),
         comment: args.write.comment.clone(),
         force_without_majority: args.write.force_without_majority,
     });
-    answer(client.admin.drain_node(request).await)?;
+    into_message(client.admin.drain_node(request).await)?;
     let until = match args.stop_haproxy {
-        true => Until::Stoppable,
-        false => Until::OutOfDns,
+        true => DrainStage::Stoppable,
+        false => DrainStage::OutOfDns,
     };
     let result = node_drain::wait(client, id, args.wait, until).await;
     result.map_err(|failure| {
@@ -98,8 +98,8 @@ async fn drain(client: &mut Client, id: &NodeId, args: &LeaveArgs) -> Result<(),
 }
 
 /// Removes a dead node from the fleet.
-pub(crate) async fn forget(
-    args: &ForgetArgs,
+pub(crate) async fn remove_dead_node(
+    args: &RemoveNodeArgs,
     target: &Target,
     printer: Printer,
 ) -> Result<(), Failure> {
@@ -109,13 +109,13 @@ pub(crate) async fn forget(
         comment: args.write.comment.clone(),
         force_without_majority: args.write.force_without_majority,
     });
-    let response = answer(client.admin.forget_node(request).await)?;
+    let response = into_message(client.admin.forget_node(request).await)?;
     let summary = format!("{} is removed from the fleet", args.node);
-    finish(&response, &summary, &conditions(&args.write), printer)
+    report_override_write(&response, &summary, &to_write_args(&args.write), printer)
 }
 
-fn conditions(write: &super::members_args::MemberArgs) -> SmallWriteArgs {
-    SmallWriteArgs {
+fn to_write_args(write: &super::members_args::MemberArgs) -> BasicWriteArgs {
+    BasicWriteArgs {
         comment: write.comment.clone(),
         force_without_majority: write.force_without_majority,
     }

@@ -39,7 +39,7 @@ fn without_hidden(command: &Command) -> Command {
 /// Prints the man page, or writes one page per command to `dir`.
 pub(crate) fn man(dir: Option<&Path>) -> Result<(), Failure> {
     if let Some(dir) = dir {
-        file::make_directory(dir).with_context(|| dir.display().to_string())?;
+        file::create_dir_all(dir).with_context(|| dir.display().to_string())?;
         clap_mangen::generate_to(help::command(), dir)
             .with_context(|| dir.display().to_string())?;
         return Ok(());

@@ -6,7 +6,7 @@ use clap::{Args, Subcommand};
 use hafleet_model::{DocumentKind, NodeId, Revision};
 
 use crate::options::duration;
-use crate::question::Consent;
+use crate::prompt::ConfirmArgs;
 
 /// Options of `node leave`.
 #[derive(Debug, Args)]
@@ -24,7 +24,7 @@ pub(crate) struct LeaveArgs {
     pub stop_haproxy: bool,
     /// Confirmation options.
     #[command(flatten)]
-    pub consent: Consent,
+    pub consent: ConfirmArgs,
     /// Write options.
     #[command(flatten)]
     pub write: MemberArgs,
@@ -32,7 +32,7 @@ pub(crate) struct LeaveArgs {
 
 /// Options of `node remove`.
 #[derive(Debug, Args)]
-pub(crate) struct ForgetArgs {
+pub(crate) struct RemoveNodeArgs {
     /// Node name
     pub node: NodeId,
     /// Write options.
@@ -80,6 +80,6 @@ pub(crate) enum ConflictsCommand {
         document: DocumentKind,
         /// Write options.
         #[command(flatten)]
-        write: crate::options::SmallWriteArgs,
+        write: crate::options::BasicWriteArgs,
     },
 }

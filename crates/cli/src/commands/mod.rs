@@ -16,14 +16,14 @@ pub(crate) mod dns;
 pub(crate) mod dns_args;
 pub(crate) mod edit;
 pub(crate) mod elb;
-pub(crate) mod explain;
+pub(crate) mod trace;
 pub(crate) mod file;
-mod following;
+mod write_watcher;
 pub(crate) mod health;
 pub(crate) mod import;
 pub(crate) mod init;
 pub(crate) mod leave;
-pub(crate) mod losses;
+pub(crate) mod client_impact;
 pub(crate) mod manual;
 pub(crate) mod members_args;
 pub(crate) mod node;
@@ -32,14 +32,14 @@ pub(crate) mod overrides;
 pub(crate) mod pki;
 pub(crate) mod plan;
 pub(crate) mod problems;
-pub(crate) mod questions;
+pub(crate) mod queries;
 pub(crate) mod roll;
 pub(crate) mod rollout;
 pub(crate) mod route;
 pub(crate) mod secrets;
 pub(crate) mod server;
 pub(crate) mod server_args;
-pub(crate) mod servers;
+pub(crate) mod server_list;
 pub(crate) mod sources;
 pub(crate) mod spec;
 pub(crate) mod status;
@@ -57,11 +57,11 @@ use crate::failure::Failure;
 
 /// Reads `file`, or standard input for `-`, as text, limited to the maximum size of a spec.
 fn read_text(file: &Path) -> Result<String, Failure> {
-    read_at_most(file, MAX_SPEC_BYTES)
+    read_text_limited(file, MAX_SPEC_BYTES)
 }
 
 /// Like [`read_bytes`], but requires UTF-8.
-fn read_at_most(file: &Path, max_bytes: usize) -> Result<String, Failure> {
+fn read_text_limited(file: &Path, max_bytes: usize) -> Result<String, Failure> {
     String::from_utf8(read_bytes(file, max_bytes)?).map_err(|_| {
         let path = file.display();
         Failure::invalid(format_args!(

@@ -5,16 +5,16 @@ use std::time::Duration;
 use hafleet_api::v1;
 use hafleet_model::{NodeId, Revision};
 
-use super::spec::time_words;
-use super::status::{node_table, own_words};
-use crate::client::{Client, answer};
+use super::spec::format_timestamp;
+use super::status::{node_table, describe_local_config};
+use crate::client::{Client, into_message};
 use crate::failure::{Exit, Failure};
 use crate::options::Target;
 use crate::print::{self, Printer, Tone, plain};
-use crate::question::Consent;
+use crate::prompt::ConfirmArgs;
 
 /// The time to wait for a node's new state to spread through gossip.
-const KNOWN: Duration = Duration::from_secs(5);
+const GOSSIP_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Prints the details that a node reports about itself.
 pub(crate) async fn show(
@@ -25,14 +25,14 @@ pub(crate) async fn show(
     let mut client = Client::connect(target).await?;
     let node_id = node.map(|node| node.to_string()).unwrap_or_default();
     let request = client.request(v1::GetNodeRequest { node_id });
-    let detail = answer(client.admin.get_node(request).await)?;
-    printer.answer(&detail, for_people)
+    let detail = into_message(client.admin.get_node(request).await)?;
+    printer.print(&detail, format_node)
 }
 
 /// Discards a node's local configuration, so that it runs the fleet's spec again.
 pub(crate) async fn follow_fleet(
     node: Option<NodeId>,
-    consent: Consent,
+    consent: ConfirmArgs,
     target: &Target,
     printer: Printer,
 ) -> Result<(), Failure> {
@@ -40,30 +40,30 @@ pub(crate) async fn follow_fleet(
     let node_id = node.map(|node| node.to_string()).unwrap_or_default();
     let node_id = match consent.yes {
         true => node_id,
-        false => agreed(&mut client, node_id, consent, printer).await?,
+        false => confirm_discard(&mut client, node_id, consent, printer).await?,
     };
     let request = client.request(v1::FollowFleetRequest { node_id });
-    let response = answer(client.admin.follow_fleet(request).await)?;
-    wait_known(&mut client, &response.node_id).await;
-    printer.answer(&response, |response| match &response.given_up {
+    let response = into_message(client.admin.follow_fleet(request).await)?;
+    wait_for_gossip(&mut client, &response.node_id).await;
+    printer.print(&response, |response| match &response.given_up {
         Some(local_config) => format!(
             "{} now follows the fleet's spec; discarded {}",
             response.node_id,
-            own_words(local_config)
+            describe_local_config(local_config)
         ),
         None => format!("{} already follows the fleet's spec", response.node_id),
     })
 }
 
 /// Prompts for confirmation if the node has a local configuration to discard. Returns the node's ID.
-async fn agreed(
+async fn confirm_discard(
     client: &mut Client,
     node_id: String,
-    consent: Consent,
+    consent: ConfirmArgs,
     printer: Printer,
 ) -> Result<String, Failure> {
     let request = client.request(v1::GetNodeRequest { node_id });
-    let node = answer(client.admin.get_node(request).await)?.node;
+    let node = into_message(client.admin.get_node(request).await)?.node;
     let node = node.unwrap_or_default();
     if let Some(local_config) = &node.own_configuration
         && node.tries.is_empty()
@@ -71,9 +71,9 @@ async fn agreed(
         let impact = format!(
             "{} will switch to the fleet's spec and discard {}",
             node.id,
-            own_words(local_config)
+            describe_local_config(local_config)
         );
-        consent.ask(impact, printer)?;
+        consent.confirm(impact, printer)?;
     }
     if !node.tries.is_empty() {
         print::note(&format!(
@@ -86,8 +86,8 @@ async fn agreed(
 
 /// Waits until the connected agent knows that `node` follows the fleet, so that a subsequent `--wait` includes that
 /// node.
-async fn wait_known(client: &mut Client, node: &str) {
-    let request = client.request_within(v1::WatchStatusRequest {}, KNOWN);
+async fn wait_for_gossip(client: &mut Client, node: &str) {
+    let request = client.request_with_timeout(v1::WatchStatusRequest {}, GOSSIP_TIMEOUT);
     let Ok(updates) = client.admin.watch_status(request).await else {
         return;
     };
@@ -124,7 +124,7 @@ pub(crate) async fn reload(
             node_id,
             force_lists,
         });
-        let response = answer(client.admin.reload_node(request).await)?;
+        let response = into_message(client.admin.reload_node(request).await)?;
         let error = response.reload.clone().unwrap_or_default().error;
         if !error.is_empty() {
             let message = format!("{}: reload failed, and the old process is still running: {error}", response.node_id);
@@ -132,7 +132,7 @@ pub(crate) async fn reload(
         }
         reloaded.push(response);
     }
-    printer.answer(&reloaded, |reloaded| {
+    printer.print(&reloaded, |reloaded| {
         let lines = reloaded.iter().map(|response| {
             let pid = response.reload.clone().unwrap_or_default().pid;
             format!("{}: HAProxy reloaded (PID {pid})", response.node_id)
@@ -141,7 +141,7 @@ pub(crate) async fn reload(
     })
 }
 
-fn for_people(detail: &v1::NodeDetail) -> String {
+fn format_node(detail: &v1::NodeDetail) -> String {
     let node = detail.node.clone().unwrap_or_default();
     let haproxy = node.haproxy.clone().unwrap_or_default();
     let zone = if node.zone.is_empty() {
@@ -162,7 +162,7 @@ fn for_people(detail: &v1::NodeDetail) -> String {
     ];
     let mut sections = vec![
         node_table(std::slice::from_ref(&node)),
-        lines.map(|line| print::wrapped(&line, 13)).join("\n"),
+        lines.map(|line| print::wrap(&line, 13)).join("\n"),
     ];
     if node.witness {
         sections.push("witness: runs no HAProxy, counts toward the quorum, and can become leader".to_owned());
@@ -174,7 +174,7 @@ fn for_people(detail: &v1::NodeDetail) -> String {
         let lines: Vec<_> = detail
             .drift
             .iter()
-            .map(|line| print::wrapped(&format!("  {line}"), 4))
+            .map(|line| print::wrap(&format!("  {line}"), 4))
             .collect();
         sections.push(format!(
             "drift detected and corrected:\n{}",
@@ -182,7 +182,7 @@ fn for_people(detail: &v1::NodeDetail) -> String {
         ));
     }
     if !detail.old_processes.is_empty() {
-        let rows = detail.old_processes.iter().map(old_row).collect();
+        let rows = detail.old_processes.iter().map(old_process_row).collect();
         sections.push(print::table(&["old process", "age", "connections"], rows));
     }
     if !detail.reloads.is_empty() {
@@ -194,12 +194,12 @@ fn for_people(detail: &v1::NodeDetail) -> String {
 }
 
 /// Returns the label for the revision with which a process was started.
-fn revision_words(revision: &str) -> &str {
-    let is_local = revision.parse() == Ok(Revision::OWN);
+fn revision_label(revision: &str) -> &str {
+    let is_local = revision.parse() == Ok(Revision::LOCAL);
     if is_local { "local" } else { revision }
 }
 
-fn old_row(process: &v1::OldProcess) -> Vec<(String, Tone)> {
+fn old_process_row(process: &v1::OldProcess) -> Vec<(String, Tone)> {
     let age = process.age.unwrap_or_default();
     vec![
         plain(process.pid.to_string()),
@@ -217,8 +217,8 @@ fn reload_row(reload: &v1::Reload) -> Vec<(String, Tone)> {
     };
     vec![
         plain(reload.id.to_string()),
-        plain(time_words(reload.at.as_ref())),
-        plain(revision_words(&reload.revision)),
+        plain(format_timestamp(reload.at.as_ref())),
+        plain(revision_label(&reload.revision)),
         plain(format!("{duration_ms} ms")),
         outcome,
         plain(&reload.reason),

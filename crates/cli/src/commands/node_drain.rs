@@ -7,49 +7,49 @@ use hafleet_api::convert::duration;
 use hafleet_api::v1;
 use hafleet_model::NodeId;
 
-use super::overrides::finish;
-use crate::client::{Client, answer};
+use super::overrides::report_override_write;
+use crate::client::{Client, into_message};
 use crate::failure::{Exit, Failure};
-use crate::options::SmallWriteArgs;
+use crate::options::BasicWriteArgs;
 use crate::options::Target;
 use crate::print::Printer;
 use crate::progress::Progress;
 
 /// The delay before reconnecting to an unreachable agent.
-const LOOK_AGAIN: Duration = Duration::from_millis(500);
+const RETRY_DELAY: Duration = Duration::from_millis(500);
 
 /// The arguments of `node drain`.
 #[derive(Debug)]
-pub(crate) struct Drain {
+pub(crate) struct NodeDrainOptions {
     pub node: NodeId,
     /// The time after which the drain expires.
-    pub lasting: Option<Duration>,
-    pub write: SmallWriteArgs,
+    pub expires_in: Option<Duration>,
+    pub write: BasicWriteArgs,
     /// The time to wait until the node is safe to stop. `None` does not wait.
     pub wait: Option<Duration>,
 }
 
 /// Drains a node, and optionally waits until it is safe to stop.
-pub(crate) async fn drain(options: &Drain, target: &Target, printer: Printer) -> Result<(), Failure> {
-    let Drain { node, write, .. } = options;
+pub(crate) async fn drain(options: &NodeDrainOptions, target: &Target, printer: Printer) -> Result<(), Failure> {
+    let NodeDrainOptions { node, write, .. } = options;
     let mut client = Client::connect(target).await?;
     let request = client.request(v1::DrainNodeRequest {
         node_id: node.to_string(),
-        lasting: options.lasting.map(duration),
+        lasting: options.expires_in.map(duration),
         comment: write.comment.clone(),
         force_without_majority: write.force_without_majority,
     });
-    let response = answer(client.admin.drain_node(request).await)?;
-    finish(&response, &format!("{node} is drained"), write, printer)?;
+    let response = into_message(client.admin.drain_node(request).await)?;
+    report_override_write(&response, &format!("{node} is drained"), write, printer)?;
     match options.wait {
-        Some(timeout) => wait(&mut client, node, timeout, Until::Stoppable).await,
+        Some(timeout) => wait(&mut client, node, timeout, DrainStage::Stoppable).await,
         None => Ok(()),
     }
 }
 
 /// The stage of a drain to wait for.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Until {
+pub(crate) enum DrainStage {
     /// The node is withdrawn from DNS, and cached records have expired.
     OutOfDns,
     /// In addition, no client is connected.
@@ -61,33 +61,33 @@ pub(crate) async fn wait(
     client: &mut Client,
     node: &NodeId,
     timeout: Duration,
-    stage: Until,
+    stage: DrainStage,
 ) -> Result<(), Failure> {
     let label = match stage {
-        Until::OutOfDns => format!("waiting until {node} is withdrawn from DNS"),
-        Until::Stoppable => format!("waiting until {node} is safe to stop"),
+        DrainStage::OutOfDns => format!("waiting until {node} is withdrawn from DNS"),
+        DrainStage::Stoppable => format!("waiting until {node} is safe to stop"),
     };
-    let mut progress = Progress::begin(label);
+    let mut progress = Progress::start(label);
     let mut last_status = "no agent has reported the drain's progress".to_owned();
     let stage_reached = async {
         loop {
             let attempt = watch(client, node, stage, |status| {
-                progress.say(status.to_owned());
+                progress.set_message(status.to_owned());
                 status.clone_into(&mut last_status);
             });
             match attempt.await {
                 Ok(status) => return Ok(status),
                 // The agent may be temporarily unavailable, so restart the watch.
                 Err(failure) if failure.exit == Exit::Unreachable => {
-                    progress.say(failure.to_string());
-                    tokio::time::sleep(LOOK_AGAIN).await;
+                    progress.set_message(failure.to_string());
+                    tokio::time::sleep(RETRY_DELAY).await;
                 }
                 Err(failure) => return Err(failure),
             }
         }
     };
     if let Ok(result) = tokio::time::timeout(timeout, stage_reached).await {
-        progress.end(&result?);
+        progress.finish(&result?);
         return Ok(());
     }
     drop(progress);
@@ -101,16 +101,16 @@ pub(crate) async fn wait(
 async fn watch(
     client: &mut Client,
     node: &NodeId,
-    stage: Until,
+    stage: DrainStage,
     mut on_progress: impl FnMut(&str),
 ) -> Result<String, Failure> {
     let node_id = node.to_string();
     let request = v1::WatchDepartureRequest { node_id };
-    let mut departures = answer(client.admin.watch_departure(request).await)?;
+    let mut departures = into_message(client.admin.watch_departure(request).await)?;
     while let Some(departure) = departures.message().await? {
         let is_reached = match stage {
-            Until::OutOfDns => departure.out_of_dns,
-            Until::Stoppable => departure.may_stop,
+            DrainStage::OutOfDns => departure.out_of_dns,
+            DrainStage::Stoppable => departure.may_stop,
         };
         if is_reached {
             return Ok(departure.words);
@@ -126,7 +126,7 @@ async fn watch(
 /// Returns a drained node to service.
 pub(crate) async fn undrain(
     node: &NodeId,
-    write: &SmallWriteArgs,
+    write: &BasicWriteArgs,
     target: &Target,
     printer: Printer,
 ) -> Result<(), Failure> {
@@ -136,6 +136,6 @@ pub(crate) async fn undrain(
         comment: write.comment.clone(),
         force_without_majority: write.force_without_majority,
     });
-    let response = answer(client.admin.undrain_node(request).await)?;
-    finish(&response, &format!("{node} is back in service"), write, printer)
+    let response = into_message(client.admin.undrain_node(request).await)?;
+    report_override_write(&response, &format!("{node} is back in service"), write, printer)
 }

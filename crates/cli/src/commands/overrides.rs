@@ -1,13 +1,13 @@
 //! `hafleet overrides list`, and the output shared by all commands that write overrides.
 
 use hafleet_api::v1;
-use hafleet_kit::words::span;
+use hafleet_kit::display::format_seconds;
 use jiff::Timestamp;
 
-use super::spec::time_words;
-use crate::client::{Client, answer};
+use super::spec::format_timestamp;
+use crate::client::{Client, into_message};
 use crate::failure::Failure;
-use crate::options::SmallWriteArgs;
+use crate::options::BasicWriteArgs;
 use crate::options::Target;
 use crate::print::{self, Printer, Tone, plain};
 
@@ -15,18 +15,18 @@ use crate::print::{self, Printer, Tone, plain};
 pub(crate) async fn run(target: &Target, printer: Printer) -> Result<(), Failure> {
     let mut client = Client::connect(target).await?;
     let request = client.request(v1::ListOverridesRequest {});
-    let list = answer(client.admin.list_overrides(request).await)?;
-    printer.answer(&list, |list| for_people(list, Timestamp::now()))
+    let list = into_message(client.admin.list_overrides(request).await)?;
+    printer.print(&list, |list| format_overrides(list, Timestamp::now()))
 }
 
 /// Prints the result of an override write, and fails if no quorum stored it. `summary` describes the requested state.
-pub(crate) fn finish(
+pub(crate) fn report_override_write(
     response: &v1::WriteOverrideResponse,
     summary: &str,
-    write: &SmallWriteArgs,
+    write: &BasicWriteArgs,
     printer: Printer,
 ) -> Result<(), Failure> {
-    printer.answer(response, |response| outcome(response, summary))?;
+    printer.print(response, |response| format_write_result(response, summary))?;
     if response.committed {
         return Ok(());
     }
@@ -34,12 +34,12 @@ pub(crate) fn finish(
     Failure::not_committed(stored, known, write.force_without_majority)
 }
 
-fn outcome(response: &v1::WriteOverrideResponse, summary: &str) -> String {
+fn format_write_result(response: &v1::WriteOverrideResponse, summary: &str) -> String {
     if response.unchanged {
         return format!("{summary}; no change was needed");
     }
     let until = response.until.as_ref();
-    let until = until.map(|until| format!(" until {}", time_words(Some(until))));
+    let until = until.map(|until| format!(" until {}", format_timestamp(Some(until))));
     format!(
         "{summary}{}; stored by {} of {} nodes: {}",
         until.unwrap_or_default(),
@@ -49,14 +49,14 @@ fn outcome(response: &v1::WriteOverrideResponse, summary: &str) -> String {
     )
 }
 
-fn for_people(list: &v1::ListOverridesResponse, now: Timestamp) -> String {
+fn format_overrides(list: &v1::ListOverridesResponse, now: Timestamp) -> String {
     let nodes = list.nodes.iter().map(|node| {
         let setting = "drain".to_owned();
         row(&node.node_id, setting, node.provenance.as_ref(), now)
     });
     let servers = list.servers.iter().map(|server| {
         let path = format!("{}/{}", server.backend, server.server);
-        row(&path, asked(server), server.provenance.as_ref(), now)
+        row(&path, describe_override(server), server.provenance.as_ref(), now)
     });
     let rows: Vec<_> = nodes.chain(servers).collect();
     let mut sections = Vec::new();
@@ -83,7 +83,7 @@ fn for_people(list: &v1::ListOverridesResponse, now: Timestamp) -> String {
     }
     if !list.conflicts.is_empty() {
         let lost = list.conflicts.iter().map(|lost| {
-            let (revision, comment) = (&lost.revision, print::within_line(&lost.comment));
+            let (revision, comment) = (&lost.revision, print::sanitize_line(&lost.comment));
             format!("  {revision} by {} ({comment})", lost.author)
         });
         let lost: Vec<_> = lost.collect();
@@ -95,7 +95,7 @@ fn for_people(list: &v1::ListOverridesResponse, now: Timestamp) -> String {
     sections.join("\n\n")
 }
 
-fn asked(server: &v1::ServerOverride) -> String {
+fn describe_override(server: &v1::ServerOverride) -> String {
     let state = match server.state() {
         v1::ServerState::Unspecified => None,
         v1::ServerState::Ready => Some("ready".to_owned()),
@@ -118,29 +118,29 @@ fn row(
         plain(target),
         (setting, Tone::Warning),
         plain(provenance.author),
-        plain(time_words(provenance.since.as_ref())),
-        plain(until_words(provenance.until.as_ref(), now)),
+        plain(format_timestamp(provenance.since.as_ref())),
+        plain(format_expiry_countdown(provenance.until.as_ref(), now)),
         plain(provenance.comment),
     ]
 }
 
 /// Formats an expiry time together with the time remaining.
-pub(super) fn until_words(until: Option<&pbjson_types::Timestamp>, now: Timestamp) -> String {
+pub(super) fn format_expiry_countdown(until: Option<&pbjson_types::Timestamp>, now: Timestamp) -> String {
     let Some(until) = until else {
         return "never".to_owned();
     };
     let remaining = until.seconds.saturating_sub(now.as_second()).max(0);
-    let remaining = span(remaining.unsigned_abs());
-    format!("{} (in {remaining})", time_words(Some(until)))
+    let remaining = format_seconds(remaining.unsigned_abs());
+    format!("{} (in {remaining})", format_timestamp(Some(until)))
 }
 
 /// Formats one line with the author, expiry and comment of a node's drain.
-pub(crate) fn drained_words(node: &str, provenance: &v1::Provenance) -> String {
+pub(crate) fn format_node_drain(node: &str, provenance: &v1::Provenance) -> String {
     let until = provenance.until.as_ref();
-    let until = until.map(|until| format!(" until {}", time_words(Some(until))));
+    let until = until.map(|until| format!(" until {}", format_timestamp(Some(until))));
     let comment = match provenance.comment.as_str() {
         "" => String::new(),
-        text => format!(": {}", print::within_line(text)),
+        text => format!(": {}", print::sanitize_line(text)),
     };
     format!(
         "{node}: drained by {}{}{comment}",
@@ -181,7 +181,7 @@ mod tests {
             }],
             ..Default::default()
         };
-        let text = for_people(&list, now);
+        let text = format_overrides(&list, now);
         for expected in [
             "lb1",
             "never",
@@ -193,9 +193,9 @@ mod tests {
         ] {
             assert!(text.contains(expected), "{expected:?} is not in\n{text}");
         }
-        assert!(for_people(&v1::ListOverridesResponse::default(), now).contains("no overrides"));
+        assert!(format_overrides(&v1::ListOverridesResponse::default(), now).contains("no overrides"));
         assert_eq!(
-            drained_words("lb1", &provenance(None)),
+            format_node_drain("lb1", &provenance(None)),
             "lb1: drained by ada (admin): disks"
         );
     }

@@ -4,7 +4,7 @@ use std::process::ExitCode;
 
 use hafleet_api::v1;
 
-use super::apply::warn;
+use super::apply::print_warnings;
 use crate::args::PlanArgs;
 use crate::client::Client;
 use crate::failure::{Exit, Failure};
@@ -13,7 +13,7 @@ use crate::print::{self, Printer, Tone, plain};
 use crate::spec_file::SpecFile;
 
 /// The exit status of `--exit-code` if the spec differs from the fleet's. [`Exit`] uses 1 to 4.
-const CHANGES: u8 = 5;
+const EXIT_HAS_CHANGES: u8 = 5;
 
 /// Prints the diff and the action that each node would take.
 pub(crate) async fn run(
@@ -22,25 +22,25 @@ pub(crate) async fn run(
     printer: Printer,
 ) -> Result<ExitCode, Failure> {
     let mut file = SpecFile::read(&args.files)?;
-    let files = file.contents(&file.load()?)?;
+    let files = file.read_referenced_files(&file.load()?)?;
     let mut client = Client::connect(target).await?;
-    file.keep_names(&mut client).await?;
+    file.inherit_fleet_settings(&mut client).await?;
     let request = client.request(v1::PlanSpecRequest {
         spec: file.text.clone(),
         this_node_only: false,
         files,
     });
     let plan = client.admin.plan_spec(request).await;
-    let plan = plan.map_err(|status| file.refused(&status))?.into_inner();
-    printer.answer(&plan, for_people)?;
-    warn(&plan.warnings, &file);
+    let plan = plan.map_err(|status| file.rpc_failure(&status))?.into_inner();
+    printer.print(&plan, format_plan)?;
+    print_warnings(&plan.warnings, &file);
     match plan
         .nodes
         .iter()
         .filter(|node| !node.error.is_empty())
         .count()
     {
-        0 if args.exit_code && !plan.diff.is_empty() => Ok(CHANGES.into()),
+        0 if args.exit_code && !plan.diff.is_empty() => Ok(EXIT_HAS_CHANGES.into()),
         0 => Ok(ExitCode::SUCCESS),
         failed => Err(Failure::new(
             Exit::Failed,
@@ -49,10 +49,10 @@ pub(crate) async fn run(
     }
 }
 
-fn for_people(plan: &v1::PlanSpecResponse) -> String {
+fn format_plan(plan: &v1::PlanSpecResponse) -> String {
     let orders = plan.orders.iter().map(|order| format!("would order certificate {order}"));
-    let rows = group_nodes(&plan.nodes, outcome).into_iter();
-    let rows = rows.map(|(cells, nodes)| [vec![plain(print::named(&nodes))], cells].concat());
+    let rows = group_nodes(&plan.nodes, outcome_cells).into_iter();
+    let rows = rows.map(|(cells, nodes)| [vec![plain(print::truncated_list(&nodes))], cells].concat());
     let waves = match plan.waves.as_slice() {
         [] => String::new(),
         waves => format!("would roll out in waves: {}", waves.join(", then ")),
@@ -60,7 +60,7 @@ fn for_people(plan: &v1::PlanSpecResponse) -> String {
     let steps = group_nodes(&plan.nodes, |node| node.steps.clone()).into_iter();
     let steps = steps
         .filter(|(steps, _)| !steps.is_empty())
-        .map(|(steps, nodes)| format!("{}:\n  {}", print::named(&nodes), steps.join("\n  ")));
+        .map(|(steps, nodes)| format!("{}:\n  {}", print::truncated_list(&nodes), steps.join("\n  ")));
     let mut sections = vec![
         summary(plan),
         plan.diff.trim_end().to_owned(),
@@ -114,7 +114,7 @@ fn group_nodes<K: PartialEq>(
 }
 
 /// Returns the table cells with the node's action and its reason.
-fn outcome(node: &v1::NodePlan) -> Vec<(String, Tone)> {
+fn outcome_cells(node: &v1::NodePlan) -> Vec<(String, Tone)> {
     if !node.error.is_empty() {
         return vec![("rejected".to_owned(), Tone::Bad), plain(&node.error)];
     }
@@ -156,7 +156,7 @@ mod tests {
             node("lb2", "runtime", &["add s2", "add s3"]),
             node("lb3", "runtime", &["add s3"]),
         ];
-        let text = for_people(&plan("+s3", nodes));
+        let text = format_plan(&plan("+s3", nodes));
         let summary = "Plan: the spec differs from revision 1.4; 3 nodes to update at runtime\n";
         assert!(text.starts_with(summary), "{text}");
         let steps = "lb1, lb3:\n  add s3\nlb2:\n  add s2\n  add s3";

@@ -13,10 +13,10 @@ use crate::print::{self, Printer, plain};
 const PAGE: &str = include_str!("../../../../docs/src/problems.md");
 
 /// The start of an HTML anchor, which gives an entry an alias.
-const NAME: &str = "<a id=";
+const ANCHOR_PREFIX: &str = "<a id=";
 
 /// The Jaro-Winkler similarity, from 0 to 1, above which an ID is suggested.
-const ALIKE: f64 = 0.75;
+const SUGGESTION_THRESHOLD: f64 = 0.75;
 
 /// Options of `explain`.
 #[derive(Debug, Args)]
@@ -43,10 +43,10 @@ pub(crate) fn run(args: &ExplainArgs, printer: Printer) -> Result<(), Failure> {
     let all = entries(PAGE);
     if args.ids.is_empty() {
         let problems: Vec<_> = all.into_iter().filter(|entry| entry.id == entry.title).collect();
-        return printer.answer(&problems, |problems| {
+        return printer.print(&problems, |problems| {
             let rows = problems.iter().map(|entry| {
-                let summary = blocks(&entry.text).into_iter().find_map(|block| match block {
-                    Block::Words(paragraph) => Some(first_sentence(&paragraph)),
+                let summary = parse_blocks(&entry.text).into_iter().find_map(|block| match block {
+                    Block::Paragraph(paragraph) => Some(first_sentence(&paragraph)),
                     _ => None,
                 });
                 vec![plain(&entry.id), plain(summary.unwrap_or_default())]
@@ -56,8 +56,8 @@ pub(crate) fn run(args: &ExplainArgs, printer: Printer) -> Result<(), Failure> {
     }
     let matches = args.ids.iter().map(|id| find(&all, id));
     let matches = matches.collect::<Result<Vec<_>, _>>()?;
-    printer.answer(&matches, |matches| {
-        let matches = matches.iter().map(|entry| shown(entry));
+    printer.print(&matches, |matches| {
+        let matches = matches.iter().map(|entry| format_entry(entry));
         matches.collect::<Vec<_>>().join("\n\n")
     })
 }
@@ -75,7 +75,7 @@ fn find<'e>(all: &'e [Entry], id: &str) -> Result<&'e Entry, Failure> {
         .iter()
         .flat_map(names)
         .map(|name| (strsim::jaro_winkler(name, &requested), name.as_str()))
-        .filter(|(similarity, name)| *similarity > ALIKE || name.contains(&requested))
+        .filter(|(similarity, name)| *similarity > SUGGESTION_THRESHOLD || name.contains(&requested))
         .collect();
     suggestions.sort_by(|(a, _), (b, _)| b.total_cmp(a));
     suggestions.truncate(3);
@@ -125,7 +125,7 @@ pub(crate) fn entries(page: &str) -> Vec<Entry> {
                 pending_aliases.clear();
             }
             (Event::InlineHtml(tag), entry) => {
-                let name = tag.split('"').nth(1).filter(|_| tag.starts_with(NAME));
+                let name = tag.split('"').nth(1).filter(|_| tag.starts_with(ANCHOR_PREFIX));
                 let aliases = entry.filter(|_| !has_text).map(|entry| &mut entry.also);
                 aliases.unwrap_or(&mut pending_aliases).extend(name.map(str::to_owned));
             }
@@ -141,7 +141,7 @@ pub(crate) fn entries(page: &str) -> Vec<Entry> {
         let end = end.map_or(page.len(), |(_, next)| next.start);
         let text = page.get(heading.end..end).unwrap_or_default();
         let text: Vec<_> = (text.lines())
-            .filter(|line| !line.starts_with(NAME))
+            .filter(|line| !line.starts_with(ANCHOR_PREFIX))
             .collect();
         entry.text = text.join("\n").trim().to_owned();
         entry.id = anchor(&entry.title);
@@ -151,7 +151,7 @@ pub(crate) fn entries(page: &str) -> Vec<Entry> {
 
 /// A block-level element of a Markdown text.
 enum Block {
-    Words(String),
+    Paragraph(String),
     /// Preformatted lines.
     Code(String),
     /// Rows of cells, starting with the header.
@@ -159,7 +159,7 @@ enum Block {
 }
 
 /// Parses Markdown into blocks, dropping link targets and emphasis.
-fn blocks(text: &str) -> Vec<Block> {
+fn parse_blocks(text: &str) -> Vec<Block> {
     let mut blocks = Vec::new();
     let mut buffer = String::new();
     let mut rows: Vec<Vec<String>> = Vec::new();
@@ -181,7 +181,7 @@ fn blocks(text: &str) -> Vec<Block> {
                 // The next step gets its own paragraph.
                 let text = std::mem::take(&mut buffer).replace("\nNext: ", "\n\nNext: ");
                 let parts = text.split("\n\n").filter(|part| !part.is_empty());
-                blocks.extend(parts.map(|part| Block::Words(part.replace('\n', " "))));
+                blocks.extend(parts.map(|part| Block::Paragraph(part.replace('\n', " "))));
             }
             _ => {}
         }
@@ -194,9 +194,9 @@ fn first_sentence(paragraph: &str) -> String {
     paragraph.get(..end).unwrap_or(paragraph).to_owned()
 }
 
-fn shown(entry: &Entry) -> String {
-    let blocks = blocks(&entry.text).into_iter().map(|block| match block {
-        Block::Words(paragraph) => print::wrapped(&paragraph, 0),
+fn format_entry(entry: &Entry) -> String {
+    let blocks = parse_blocks(&entry.text).into_iter().map(|block| match block {
+        Block::Paragraph(paragraph) => print::wrap(&paragraph, 0),
         Block::Code(code) => {
             let lines = code.lines().map(|line| format!("    {line}"));
             lines.collect::<Vec<_>>().join("\n")
@@ -217,7 +217,7 @@ fn shown(entry: &Entry) -> String {
 mod tests {
     use super::*;
 
-    const SMALL: &str = "\
+    const SAMPLE_PAGE: &str = "\
 # Troubleshooting
 
 <a id=\"problems\"></a>
@@ -254,7 +254,7 @@ The end.
 
     #[test]
     fn entries_are_found_by_heading_and_alias() {
-        let all = entries(SMALL);
+        let all = entries(SAMPLE_PAGE);
         let ids: Vec<_> = all.iter().map(|entry| entry.id.as_str()).collect();
         assert_eq!(
             ids,
@@ -271,8 +271,8 @@ The end.
 
     #[test]
     fn entry_is_rendered_as_plain_text() {
-        let all = entries(SMALL);
-        let render = |id: &str| shown(find(&all, id).unwrap());
+        let all = entries(SAMPLE_PAGE);
+        let render = |id: &str| format_entry(find(&all, id).unwrap());
         assert_eq!(
             render("twins"),
             "twins\n\nTwo machines have one name. The first one stays, as the page on nodes says.\n\nNext: `hafleet nodes`"
@@ -295,7 +295,7 @@ The end.
             "dns-not-published",
         ] {
             let entry = find(&all, id).unwrap();
-            assert!(shown(entry).contains("hafleet"), "{id}");
+            assert!(format_entry(entry).contains("hafleet"), "{id}");
         }
     }
 }

@@ -14,28 +14,28 @@ use pbjson_types::Timestamp;
 use tokio::time::Instant;
 use tonic::{Code, Status};
 
-use super::following::Following;
-use super::spec::time_words;
+use super::write_watcher::WriteWatcher;
+use super::spec::format_timestamp;
 use super::{apply, overrides, verdict};
 use crate::args::ApplyArgs;
-use crate::client::{Client, answer};
+use crate::client::{Client, into_message};
 use crate::failure::{Exit, Failure};
-use crate::options::{Target, WRITE_WAIT, WriteArgs, canary_expiry, duration};
+use crate::options::{Target, DEFAULT_WRITE_WAIT, WriteArgs, canary_expiry, duration};
 use crate::print::{self, Printer, Tone, plain};
 use crate::progress::Progress;
-use crate::question::Consent;
+use crate::prompt::ConfirmArgs;
 use crate::spec_file::SpecFile;
 pub(crate) use waves::WavesArgs;
 
 /// The time that canaries have to apply the spec if `--wait` is not given.
-const WAIT: Duration = Duration::from_secs(30);
+const DEFAULT_WAIT: Duration = Duration::from_secs(30);
 /// The time that a failed command waits for the nodes to roll back.
-const ROLLBACK_WAIT: Duration = Duration::from_secs(10);
-const PAUSE: Duration = Duration::from_millis(500);
+const ROLLBACK_TIMEOUT: Duration = Duration::from_secs(10);
+const POLL_INTERVAL: Duration = Duration::from_millis(500);
 
 /// Options of `apply` for a manual canary.
 #[derive(Debug, Args)]
-pub(crate) struct TrialArgs {
+pub(crate) struct CanaryArgs {
     /// Apply only to the load balancer with the most affected traffic, until you run `rollout promote` or --for expires
     #[arg(long, group = "trial", conflicts_with_all = ["force_without_majority", "rollback_on_failure", "require_pass", "accept", "explain"])]
     pub canary: bool,
@@ -50,9 +50,9 @@ pub(crate) struct TrialArgs {
     pub lasting: Option<Duration>,
 }
 
-impl TrialArgs {
+impl CanaryArgs {
     /// Returns whether the user requested a manual canary.
-    pub(crate) fn is_wanted(&self) -> bool {
+    pub(crate) fn is_requested(&self) -> bool {
         self.canary || !self.nodes.is_empty()
     }
 }
@@ -80,24 +80,24 @@ pub(crate) enum RolloutCommand {
         #[arg(long, short = 'm', value_name = "TEXT", default_value = "")]
         comment: String,
         /// Wait up to this long for every live node to apply the change [default: 15m]
-        #[arg(long, value_parser = duration, value_name = "DURATION", num_args = 0..=1, default_missing_value = WRITE_WAIT)]
+        #[arg(long, value_parser = duration, value_name = "DURATION", num_args = 0..=1, default_missing_value = DEFAULT_WRITE_WAIT)]
         wait: Option<Duration>,
     },
     /// Pause at the current wave until `resume` or `promote`, for up to a day
-    Pause(HoldArgs),
+    Pause(PauseArgs),
     /// Resume a paused rollout
-    Resume(HoldArgs),
+    Resume(PauseArgs),
     /// Roll back to the previous spec, even during the last wave
     Abort {
         /// Write options.
         #[command(flatten)]
-        write: crate::options::SmallWriteArgs,
+        write: crate::options::BasicWriteArgs,
     },
 }
 
 /// Options of `rollout pause` and `rollout resume`.
 #[derive(Debug, Args)]
-pub(crate) struct HoldArgs {
+pub(crate) struct PauseArgs {
     /// Comment to record in the history
     #[arg(long, short = 'm', value_name = "TEXT", default_value = "")]
     pub comment: String,
@@ -113,8 +113,8 @@ pub(crate) async fn run(
     match command.unwrap_or(RolloutCommand::Status) {
         RolloutCommand::Status => {
             let request = client.request(v1::GetRolloutRequest::default());
-            let rollout = answer(client.admin.get_rollout(request).await)?;
-            printer.answer(&rollout, for_people)
+            let rollout = into_message(client.admin.get_rollout(request).await)?;
+            printer.print(&rollout, format_rollout)
         }
         RolloutCommand::Promote { all, comment, wait } => {
             let write = WriteArgs {
@@ -126,15 +126,15 @@ pub(crate) async fn run(
                 accept: Vec::new(),
                 explain: false,
                 force_without_majority: false,
-                consent: Consent { yes: true },
+                consent: ConfirmArgs { yes: true },
             };
-            let watcher = Following::prepare(&mut client, &write).await?;
+            let watcher = WriteWatcher::prepare(&mut client, &write).await?;
             let request = client.request(v1::PromoteRolloutRequest {
                 expected_digest: String::new(),
                 comment: write.comment.clone(),
                 all,
             });
-            let response = answer(client.admin.promote_rollout(request).await)?;
+            let response = into_message(client.admin.promote_rollout(request).await)?;
             if response.rollout.is_some() {
                 return waves::finish(&mut client, &response, &write, printer).await;
             }
@@ -145,18 +145,18 @@ pub(crate) async fn run(
                 expected_digest: String::new(),
                 comment: args.comment,
             });
-            let response = answer(client.admin.pause_rollout(request).await)?;
+            let response = into_message(client.admin.pause_rollout(request).await)?;
             let summary =
                 "the rollout is paused for up to a day; continue with `hafleet rollout resume`";
-            printer.answer(&response, |_| summary.to_owned())
+            printer.print(&response, |_| summary.to_owned())
         }
         RolloutCommand::Resume(args) => {
             let request = client.request(v1::ResumeRolloutRequest {
                 expected_digest: String::new(),
                 comment: args.comment,
             });
-            let response = answer(client.admin.resume_rollout(request).await)?;
-            printer.answer(&response, |_| "the rollout is resumed".to_owned())
+            let response = into_message(client.admin.resume_rollout(request).await)?;
+            printer.print(&response, |_| "the rollout is resumed".to_owned())
         }
         RolloutCommand::Abort { write } => {
             let request = client.request(v1::AbortRolloutRequest {
@@ -164,9 +164,9 @@ pub(crate) async fn run(
                 comment: write.comment.clone(),
                 force_without_majority: write.force_without_majority,
             });
-            let response = answer(client.admin.abort_rollout(request).await)?;
+            let response = into_message(client.admin.abort_rollout(request).await)?;
             let summary = "the rollout is aborted, and all load balancers return to the previous spec";
-            overrides::finish(&response, summary, &write, printer)
+            overrides::report_override_write(&response, summary, &write, printer)
         }
     }
 }
@@ -195,23 +195,23 @@ pub(crate) async fn start(
             Exit::Refused,
             "the leader's version does not support canaries; upgrade it first",
         ),
-        _ => apply::refused(file, &status),
+        _ => apply::apply_failure(file, &status),
     })?;
     let response = response.into_inner();
-    apply::warn(&response.warnings, file);
+    apply::print_warnings(&response.warnings, file);
     let rollout = response.rollout.clone().unwrap_or_default();
     follow(&mut client, &rollout, write.wait).await?;
-    printer.answer(&response, |_| begun(&rollout))
+    printer.print(&response, |_| format_canary_started(&rollout))
 }
 
 /// Fetches the current rollout without its diff, and the outcomes of the most recent rollouts.
-async fn current(client: &mut Client) -> Result<v1::GetRolloutResponse, Failure> {
+async fn fetch_rollout(client: &mut Client) -> Result<v1::GetRolloutResponse, Failure> {
     let request = client.request(brief_request());
-    answer(client.admin.get_rollout(request).await)
+    into_message(client.admin.get_rollout(request).await)
 }
 
 /// Like [`fetch_rollout`], but also succeeds in a fleet whose agents predate rollouts.
-async fn current_if_supported(client: &mut Client) -> Result<v1::GetRolloutResponse, Failure> {
+async fn fetch_rollout_if_supported(client: &mut Client) -> Result<v1::GetRolloutResponse, Failure> {
     let request = client.request(brief_request());
     or_no_rollout(client.admin.get_rollout(request).await)
 }
@@ -231,7 +231,7 @@ fn or_no_rollout(
         Err(status) if status.code() == Code::Unimplemented => {
             Ok(v1::GetRolloutResponse::default())
         }
-        result => answer(result),
+        result => into_message(result),
     }
 }
 
@@ -241,7 +241,7 @@ fn is_last_wave(rollout: &v1::Rollout) -> bool {
 
 /// Returns the rollout or canary in progress, unless its spec has become the fleet's.
 pub(super) async fn before_last_wave(client: &mut Client) -> Result<Option<v1::Rollout>, Failure> {
-    let rollout = current_if_supported(client).await?.rollout;
+    let rollout = fetch_rollout_if_supported(client).await?.rollout;
     Ok(rollout.filter(|rollout| !is_last_wave(rollout)))
 }
 
@@ -252,10 +252,10 @@ pub(super) async fn wait_for_rollback(
     timeout: Duration,
 ) -> Result<(), Failure> {
     let deadline = Instant::now() + timeout;
-    let progress = Progress::begin("waiting for the rollback");
+    let progress = Progress::start("waiting for the rollback");
     while Instant::now() < deadline {
         let request = client.request(v1::GetStatusRequest {});
-        let status = answer(client.admin.get_status(request).await)?;
+        let status = into_message(client.admin.get_status(request).await)?;
         // Nodes may already run the candidate of the next rollout.
         let is_next = status
             .rollout
@@ -266,13 +266,13 @@ pub(super) async fn wait_for_rollback(
             .filter(|node| node.liveness() == v1::node_status::Liveness::Live);
         if is_next || live.all(|node| node.tries.is_empty()) {
             drop(progress);
-            return super::following::everywhere(
+            return super::write_watcher::wait_for_latest_revision(
                 client,
                 deadline.saturating_duration_since(Instant::now()),
             )
             .await;
         }
-        tokio::time::sleep(PAUSE).await;
+        tokio::time::sleep(POLL_INTERVAL).await;
     }
     Err(Failure::new(
         Exit::Unreachable,
@@ -282,7 +282,7 @@ pub(super) async fn wait_for_rollback(
 
 /// Gives the nodes time to leave the spec of `rollout`, so that clients are served again when the command reports the rollback.
 async fn await_recovery(client: &mut Client, rollout: &v1::Rollout) {
-    if let Err(failure) = wait_for_rollback(client, rollout, ROLLBACK_WAIT).await {
+    if let Err(failure) = wait_for_rollback(client, rollout, ROLLBACK_TIMEOUT).await {
         print::note(&format!("{failure} (warning)"));
     }
 }
@@ -293,21 +293,21 @@ async fn follow(
     started: &v1::Rollout,
     wait: Option<Duration>,
 ) -> Result<(), Failure> {
-    let names = names(started);
-    let mut progress = Progress::begin(format!("waiting for {names} to apply the canary spec"));
-    let mut deadline = Instant::now() + wait.unwrap_or(WAIT);
+    let names = canary_names(started);
+    let mut progress = Progress::start(format!("waiting for {names} to apply the canary spec"));
+    let mut deadline = Instant::now() + wait.unwrap_or(DEFAULT_WAIT);
     let (mut line, mut has_alarm) = (None, false);
     let mut analysis = verdict::inconclusive("--wait expired before the analysis ended");
     while Instant::now() < deadline {
         // An error may mean that a leader is being elected.
-        if let Ok(response) = current(client).await {
+        if let Ok(response) = fetch_rollout(client).await {
             let Some(rollout) =
                 (response.rollout.as_ref()).filter(|rollout| rollout.digest == started.digest)
             else {
                 let since = started.provenance.as_ref().and_then(|provenance| provenance.since);
                 let message =
                     "the canary has ended; `hafleet spec history` shows whether it was promoted";
-                let failure = rolled_back(&response, &started.digest, since);
+                let failure = rollback_error(&response, &started.digest, since);
                 drop(progress);
                 if failure.is_some() {
                     await_recovery(client, started).await;
@@ -320,13 +320,13 @@ async fn follow(
                 .iter()
                 .all(|node| node.state() == State::Running);
             if is_running && wait.is_none() {
-                progress.end(&format!("the canary spec is running on {names}"));
+                progress.finish(&format!("the canary spec is running on {names}"));
                 return Ok(());
             }
             if is_running || line.is_some() {
                 let text = line.insert(comparison::line(&names, &comparison));
-                if print::is_watched() {
-                    progress.say(text.clone());
+                if print::stderr_is_terminal() {
+                    progress.set_message(text.clone());
                 }
                 if comparison.settled && is_running {
                     let too_old =
@@ -338,16 +338,16 @@ async fn follow(
             // After an alarm, the command outlasts `wait` until the retry has confirmed or cleared it.
             has_alarm |= !comparison.suspicion.is_empty();
             if has_alarm {
-                deadline = deadline.max(Instant::now() + 2 * PAUSE);
+                deadline = deadline.max(Instant::now() + 2 * POLL_INTERVAL);
             }
         }
-        tokio::time::sleep(PAUSE).await;
+        tokio::time::sleep(POLL_INTERVAL).await;
     }
     let Some(line) = line else {
         let message = format!("the canary spec is not running on {names} yet; follow it with `hafleet rollout`");
         return Err(Failure::new(Exit::Unreachable, message));
     };
-    progress.end(&line);
+    progress.finish(&line);
     print::note(&verdict::describe(&analysis));
     Ok(())
 }
@@ -358,40 +358,40 @@ fn is_before(time: Option<Timestamp>, other: Option<Timestamp>) -> bool {
 }
 
 /// Returns an error if the rollout with `digest`, which started at `since`, is recorded as rolled back.
-fn rolled_back(
+fn rollback_error(
     response: &v1::GetRolloutResponse,
     digest: &str,
     since: Option<Timestamp>,
 ) -> Option<Failure> {
     let last = response.taken_back.as_ref();
     let last = last.filter(|last| last.digest == digest && !is_before(last.at, since))?;
-    let reason = print::within_line(&last.reason);
+    let reason = print::sanitize_line(&last.reason);
     Some(Failure::new(Exit::Failed, format!("rolled back: {reason}")))
 }
 
-fn names(rollout: &v1::Rollout) -> String {
+fn canary_names(rollout: &v1::Rollout) -> String {
     let names = rollout.nodes.iter().map(|node| node.node_id.as_str());
     names.collect::<Vec<_>>().join(", ")
 }
 
-fn begun(rollout: &v1::Rollout) -> String {
+fn format_canary_started(rollout: &v1::Rollout) -> String {
     let provenance = rollout.provenance.clone().unwrap_or_default();
     format!(
         "the canary spec runs on {} until {}; the other load balancers keep the fleet's spec\nto \
          promote: hafleet rollout promote\nto roll back: hafleet rollout abort",
-        names(rollout),
-        time_words(provenance.until.as_ref())
+        canary_names(rollout),
+        format_timestamp(provenance.until.as_ref())
     )
 }
 
-fn for_people(response: &v1::GetRolloutResponse) -> String {
+fn format_rollout(response: &v1::GetRolloutResponse) -> String {
     let Some(rollout) = &response.rollout else {
         return format!("no rollout is in progress{}", last_outcome(response));
     };
     let provenance = rollout.provenance.clone().unwrap_or_default();
     let comment = match provenance.comment.as_str() {
         "" => String::new(),
-        text => format!(": {}", print::within_line(text)),
+        text => format!(": {}", print::sanitize_line(text)),
     };
     let rows = rollout.nodes.iter().map(|node| {
         let (state, tone) = match node.state() {
@@ -409,7 +409,7 @@ fn for_people(response: &v1::GetRolloutResponse) -> String {
     });
     let table = print::table(&["node", "state", "error"], rows.collect());
     let comparison = response.comparison.as_ref();
-    let comparison = comparison.map(|traffic| comparison::table(&names(rollout), traffic));
+    let comparison = comparison.map(|traffic| comparison::table(&canary_names(rollout), traffic));
     let analysis = response
         .analysis
         .iter()
@@ -418,7 +418,7 @@ fn for_people(response: &v1::GetRolloutResponse) -> String {
     let headline = format!(
         "started by {} at {}{comment}",
         provenance.author,
-        time_words(provenance.since.as_ref())
+        format_timestamp(provenance.since.as_ref())
     );
     if is_last_wave(rollout) {
         let summary = waves::summary(rollout, None);
@@ -427,7 +427,7 @@ fn for_people(response: &v1::GetRolloutResponse) -> String {
     if !rollout.waves.is_empty() {
         let next = match (rollout.paused, &rollout.next) {
             (true, _) => "\nto continue: hafleet rollout resume".to_owned(),
-            (false, Some(next)) => format!("\nnext wave at {}", time_words(Some(next))),
+            (false, Some(next)) => format!("\nnext wave at {}", format_timestamp(Some(next))),
             (false, None) => String::new(),
         };
         return format!(
@@ -440,7 +440,7 @@ fn for_people(response: &v1::GetRolloutResponse) -> String {
     format!(
         "{headline}\nexpires at {}\n\n{table}\n{comparison}\n{}\n\
          to promote: hafleet rollout promote\nto roll back: hafleet rollout abort",
-        time_words(provenance.until.as_ref()),
+        format_timestamp(provenance.until.as_ref()),
         response.diff
     )
 }
@@ -451,15 +451,15 @@ fn last_outcome(response: &v1::GetRolloutResponse) -> String {
     match (&response.promotion, &response.taken_back) {
         (Some(last), _) if !is_before(last.at, rolled_back_at) => format!(
             "\nthe last rollout completed at {} as revision {}\n{}",
-            time_words(last.at.as_ref()),
+            format_timestamp(last.at.as_ref()),
             last.revision,
             verdict::describe(&last.analysis.clone().unwrap_or_default())
         ),
         (_, Some(last)) => format!(
             "\nthe last rollout, by {}, was rolled back at {}: {}",
             last.provenance.clone().unwrap_or_default().author,
-            time_words(last.at.as_ref()),
-            print::within_line(&last.reason)
+            format_timestamp(last.at.as_ref()),
+            print::sanitize_line(&last.reason)
         ),
         _ => String::new(),
     }
@@ -516,7 +516,7 @@ mod tests {
             analysis: Some(v1::TrafficAnalysis::default()),
             promotion: None,
         };
-        let text = for_people(&response);
+        let text = format_rollout(&response);
         for expected in [
             "ada (admin)",
             ": a new route",
@@ -532,13 +532,13 @@ mod tests {
         if let Some(rollout) = &mut response.rollout {
             (rollout.waves, rollout.wave) = (vec!["1".into(), "100%".into()], 2);
         }
-        let text = for_people(&response);
+        let text = format_rollout(&response);
         assert!(
             text.ends_with("to roll back: hafleet rollout abort"),
             "{text}"
         );
         response.rollout = None;
-        let text = for_people(&response);
+        let text = format_rollout(&response);
         assert!(text.contains("was rolled back"), "{text}");
     }
 }

@@ -7,13 +7,13 @@ use clap::Args;
 use hafleet_agent::route_message;
 use hafleet_api::v1;
 use hafleet_model::NodeId;
-use hafleet_model::spec::{Finding, Findings, RouteTest};
+use hafleet_model::spec::{Diagnostic, Diagnostics, RouteTest};
 
-use super::check::{Here, is_installed, refused};
-use crate::client::{Client, answer};
+use super::check::{LocalHaproxy, is_haproxy_installed, validation_failure};
+use crate::client::{Client, into_message};
 use crate::failure::Failure;
 use crate::options::Target;
-use crate::print::{Printer, within_line};
+use crate::print::{Printer, sanitize_line};
 use crate::spec_file::SpecFile;
 
 /// Options of `route`.
@@ -29,7 +29,7 @@ pub(crate) struct RouteArgs {
     #[arg(long, short = 'X', value_name = "METHOD")]
     pub method: Option<String>,
     /// Request header. Can be repeated
-    #[arg(long, short = 'H', value_name = "NAME: VALUE", value_parser = header)]
+    #[arg(long, short = 'H', value_name = "NAME: VALUE", value_parser = parse_header)]
     pub header: Vec<(String, String)>,
     /// Client address [default: 203.0.113.1]
     #[arg(long, value_name = "IP")]
@@ -42,7 +42,7 @@ pub(crate) struct RouteArgs {
     pub node: Option<NodeId>,
 }
 
-fn header(text: &str) -> Result<(String, String), String> {
+fn parse_header(text: &str) -> Result<(String, String), String> {
     let (name, value) = text
         .split_once(':')
         .ok_or("expected NAME: VALUE, such as 'X-Version: green'")?;
@@ -60,42 +60,42 @@ pub(crate) async fn run(
         false => Some(SpecFile::read(&args.file)?),
     };
     let route = match &file {
-        Some(file) if target.endpoint.is_empty() && is_installed().await => {
-            ask_here(args, file).await?
+        Some(file) if target.endpoint.is_empty() && is_haproxy_installed().await => {
+            trace_locally(args, file).await?
         }
-        file => ask_there(args, file.as_ref(), target).await?,
+        file => trace_via_agent(args, file.as_ref(), target).await?,
     };
     let locate = |rule: &v1::Finding| match &file {
-        Some(file) => file.told(&rule.clone().into()),
-        None => told(rule),
+        Some(file) => file.format_diagnostic(&rule.clone().into()),
+        None => format_rule(rule),
     };
-    printer.answer(&route, |route| for_people(&args.url, route, locate))
+    printer.print(&route, |route| format_route(&args.url, route, locate))
 }
 
-async fn ask_here(args: &RouteArgs, file: &SpecFile) -> Result<v1::GetRouteResponse, Failure> {
+async fn trace_locally(args: &RouteArgs, file: &SpecFile) -> Result<v1::GetRouteResponse, Failure> {
     let test = RouteTest {
         method: args.method.clone(),
         headers: args.header.iter().cloned().collect(),
         from: args.from,
         to: args.to,
-        ..RouteTest::asking(&args.url)
+        ..RouteTest::for_url(&args.url)
     };
-    let errors = test.faults("");
+    let errors = test.validate("");
     if !errors.is_empty() {
-        return Err(Failure::invalid(Findings(errors)));
+        return Err(Failure::invalid(Diagnostics(errors)));
     }
     let mut loaded = file.load()?;
-    file.fill(&mut loaded)?;
-    let local = Here::find(file, &loaded, args.node.clone()).await?;
-    let routes = local.checker().ways(local.subject(&loaded), &[test]).await;
-    let routes = routes.map_err(|error| refused(file, &loaded, error))?;
+    file.inline_files(&mut loaded)?;
+    let local = LocalHaproxy::find(file, &loaded, args.node.clone()).await?;
+    let routes = local.checker().trace_routes(local.subject(&loaded), &[test]).await;
+    let routes = routes.map_err(|error| validation_failure(file, &loaded, error))?;
     let route = routes.into_iter().next();
     let route = route.ok_or_else(|| Failure::invalid("HAProxy did not respond"))?;
     let route = route.map_err(Failure::invalid)?;
-    Ok(route_message(route.located(|diagnostic| loaded.locate(diagnostic))))
+    Ok(route_message(route.with_line_numbers(|diagnostic| loaded.locate(diagnostic))))
 }
 
-async fn ask_there(
+async fn trace_via_agent(
     args: &RouteArgs,
     file: Option<&SpecFile>,
     target: &Target,
@@ -115,21 +115,21 @@ async fn ask_there(
         ..v1::GetRouteRequest::default()
     };
     if let Some(file) = file {
-        request.files = file.contents(&file.load()?)?;
+        request.files = file.read_referenced_files(&file.load()?)?;
         request.spec.clone_from(&file.text);
     }
     let mut client = Client::connect(target).await?;
     let request = client.request(request);
-    answer(client.admin.get_route(request).await)
+    into_message(client.admin.get_route(request).await)
 }
 
-fn for_people(
+fn format_route(
     url: &str,
     route: &v1::GetRouteResponse,
     locate: impl Fn(&v1::Finding) -> String,
 ) -> String {
-    let locate = |rule| within_line(locate(rule).trim_end_matches(": "));
-    let backend = within_line(&route.backend);
+    let locate = |rule| sanitize_line(locate(rule).trim_end_matches(": "));
+    let backend = sanitize_line(&route.backend);
     let location = route.headers.get("location");
     let outcome = match (route.served, route.status) {
         (true, _) => format!("backend {backend}"),
@@ -137,13 +137,13 @@ fn for_people(
         (false, status) => match location {
             Some(location) => format!(
                 "HAProxy responds with {status} and redirects to {}",
-                within_line(location)
+                sanitize_line(location)
             ),
             None => format!("HAProxy responds with {status}"),
         },
     };
-    let mut text = format!("{}: {outcome}\n", within_line(url));
-    text.push_str(&format!("  frontend {}\n", within_line(&route.frontend)));
+    let mut text = format!("{}: {outcome}\n", sanitize_line(url));
+    text.push_str(&format!("  frontend {}\n", sanitize_line(&route.frontend)));
     if !route.served && !backend.is_empty() {
         text.push_str(&format!("  backend {backend}\n"));
     }
@@ -157,8 +157,8 @@ fn for_people(
 }
 
 /// Formats a rule with its path and line in the fleet's spec.
-fn told(rule: &v1::Finding) -> String {
-    let rule = Finding::from(rule.clone());
+fn format_rule(rule: &v1::Finding) -> String {
+    let rule = Diagnostic::from(rule.clone());
     let line = rule.line.map(|line| format!(" (line {line})"));
     let location = format!("{}{}", rule.path, line.unwrap_or_default());
     match rule.message.as_str() {

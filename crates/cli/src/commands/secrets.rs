@@ -2,14 +2,14 @@
 
 use hafleet_api::v1;
 
-use crate::client::{Client, answer};
+use crate::client::{Client, into_message};
 use crate::failure::Failure;
-use crate::options::{SmallWriteArgs, Target};
+use crate::options::{BasicWriteArgs, Target};
 use crate::print::Printer;
 
 /// Re-encrypts the fleet's certificates and private keys with a new key.
 pub(crate) async fn rotate_key(
-    write: &SmallWriteArgs,
+    write: &BasicWriteArgs,
     target: &Target,
     printer: Printer,
 ) -> Result<(), Failure> {
@@ -18,8 +18,8 @@ pub(crate) async fn rotate_key(
         comment: write.comment.clone(),
         force_without_majority: write.force_without_majority,
     });
-    let response = answer(client.admin.rotate_secrets_key(request).await)?;
-    printer.answer(&response, for_people)?;
+    let response = into_message(client.admin.rotate_secrets_key(request).await)?;
+    printer.print(&response, format_result)?;
     if response.committed {
         return Ok(());
     }
@@ -30,7 +30,7 @@ pub(crate) async fn rotate_key(
     )
 }
 
-fn for_people(response: &v1::WriteCertificateResponse) -> String {
+fn format_result(response: &v1::WriteCertificateResponse) -> String {
     let revision = response.revision.clone().unwrap_or_default();
     format!(
         "{}; stored by {} of {} nodes: {}",

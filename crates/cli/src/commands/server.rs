@@ -8,17 +8,17 @@ use hafleet_model::Revision;
 use hafleet_model::overrides::ServerPath;
 use tokio::time::Instant;
 
-use super::overrides::finish;
+use super::overrides::report_override_write;
 use super::server_args::{ServerCommand, ServerEditArgs, ServerStateArgs, WaitArgs};
-use super::{edit, losses, servers};
-use crate::client::{Client, answer};
+use super::{edit, client_impact, server_list};
+use crate::client::{Client, into_message};
 use crate::failure::{Exit, Failure};
-use crate::options::{SmallWriteArgs, Target};
+use crate::options::{BasicWriteArgs, Target};
 use crate::print::Printer;
 use crate::progress::Progress;
-use crate::question::Consent;
+use crate::prompt::ConfirmArgs;
 
-const LOOK_AGAIN: Duration = Duration::from_millis(100);
+const POLL_INTERVAL: Duration = Duration::from_millis(100);
 
 /// Runs a `server` subcommand.
 pub(crate) async fn run(
@@ -28,9 +28,9 @@ pub(crate) async fn run(
 ) -> Result<(), Failure> {
     use v1::ServerState::{Drain, Maint, Ready};
     match command {
-        ServerCommand::List(args) => servers::run(&args, target, printer).await,
-        ServerCommand::Add(args) => edit::server(Action::Add, args, target, printer).await,
-        ServerCommand::Set(args) => edit::server(Action::Set, args, target, printer).await,
+        ServerCommand::List(args) => server_list::run(&args, target, printer).await,
+        ServerCommand::Add(args) => edit::edit_server(Action::Add, args, target, printer).await,
+        ServerCommand::Set(args) => edit::edit_server(Action::Set, args, target, printer).await,
         ServerCommand::Remove { server, write } => {
             let fields = Vec::new();
             let args = ServerEditArgs {
@@ -38,21 +38,21 @@ pub(crate) async fn run(
                 fields,
                 write,
             };
-            edit::server(Action::Remove, args, target, printer).await
+            edit::edit_server(Action::Remove, args, target, printer).await
         }
-        ServerCommand::Drain(args) => state(Drain, &args, target, printer).await,
-        ServerCommand::Maint(args) => state(Maint, &args, target, printer).await,
+        ServerCommand::Drain(args) => set_state(Drain, &args, target, printer).await,
+        ServerCommand::Maint(args) => set_state(Maint, &args, target, printer).await,
         ServerCommand::Ready {
             server,
             write,
             wait,
         } => {
-            let message = state_message(Ready, &server, None, &write);
+            let message = state_request(Ready, &server, None, &write);
             let mut client = Client::connect(target).await?;
             let request = client.request(message);
-            let response = answer(client.admin.set_server_state(request).await)?;
+            let response = into_message(client.admin.set_server_state(request).await)?;
             let summary = format!("{server} is back in service");
-            conclude(client, &response, &summary, (&write, &wait), printer).await
+            report_and_wait(client, &response, &summary, (&write, &wait), printer).await
         }
         ServerCommand::Weight {
             server,
@@ -64,7 +64,7 @@ pub(crate) async fn run(
         } => {
             let mut client = Client::connect(target).await?;
             if weight == Some(0) {
-                agree(consent, &server, &client, printer).await?;
+                confirm_if_last_server(consent, &server, &client, printer).await?;
             }
             let request = client.request(v1::SetServerWeightRequest {
                 backend: server.backend.clone(),
@@ -74,17 +74,17 @@ pub(crate) async fn run(
                 comment: write.comment.clone(),
                 force_without_majority: write.force_without_majority,
             });
-            let response = answer(client.admin.set_server_weight(request).await)?;
+            let response = into_message(client.admin.set_server_weight(request).await)?;
             let summary = match weight {
                 Some(weight) => format!("{server} has weight {weight}"),
                 None => format!("{server} has its configured weight"),
             };
-            conclude(client, &response, &summary, (&write, &wait), printer).await
+            report_and_wait(client, &response, &summary, (&write, &wait), printer).await
         }
     }
 }
 
-async fn state(
+async fn set_state(
     state: v1::ServerState,
     args: &ServerStateArgs,
     target: &Target,
@@ -97,21 +97,21 @@ async fn state(
         write,
         wait,
     } = args;
-    let message = state_message(state, server, lasting.lasting.0, write);
+    let message = state_request(state, server, lasting.lasting.0, write);
     let mut client = Client::connect(target).await?;
-    agree(*consent, server, &client, printer).await?;
+    confirm_if_last_server(*consent, server, &client, printer).await?;
     let request = client.request(message);
-    let response = answer(client.admin.set_server_state(request).await)?;
+    let response = into_message(client.admin.set_server_state(request).await)?;
     let summary = match state {
         v1::ServerState::Drain => format!("{server} is draining"),
         _ => format!("{server} is in maintenance"),
     };
-    conclude(client, &response, &summary, (write, wait), printer).await
+    report_and_wait(client, &response, &summary, (write, wait), printer).await
 }
 
 /// Prompts for confirmation if `server` is the last available server of its backend.
-async fn agree(
-    consent: Consent,
+async fn confirm_if_last_server(
+    consent: ConfirmArgs,
     server: &ServerPath,
     client: &Client,
     printer: Printer,
@@ -119,14 +119,14 @@ async fn agree(
     if consent.yes {
         return Ok(());
     }
-    consent.ask(losses::of_server(client, server).await, printer)
+    consent.confirm(client_impact::for_server(client, server).await, printer)
 }
 
-fn state_message(
+fn state_request(
     state: v1::ServerState,
     server: &ServerPath,
     expires_in: Option<Duration>,
-    write: &SmallWriteArgs,
+    write: &BasicWriteArgs,
 ) -> v1::SetServerStateRequest {
     v1::SetServerStateRequest {
         backend: server.backend.clone(),
@@ -138,14 +138,14 @@ fn state_message(
     }
 }
 
-async fn conclude(
+async fn report_and_wait(
     client: Client,
     response: &v1::WriteOverrideResponse,
     summary: &str,
-    (write, wait): (&SmallWriteArgs, &WaitArgs),
+    (write, wait): (&BasicWriteArgs, &WaitArgs),
     printer: Printer,
 ) -> Result<(), Failure> {
-    let result = finish(response, summary, write, printer);
+    let result = report_override_write(response, summary, write, printer);
     if let (Some(timeout), Some(revision)) = (wait.wait, &response.revision) {
         let revision = revision.revision.parse().map_err(anyhow::Error::from)?;
         wait_for_nodes(client, revision, timeout).await?;
@@ -159,25 +159,25 @@ async fn wait_for_nodes(
     revision: Revision,
     timeout: Duration,
 ) -> Result<(), Failure> {
-    let mut progress = Progress::begin("waiting for every live node to apply the override");
+    let mut progress = Progress::start("waiting for every live node to apply the override");
     let deadline = Instant::now() + timeout;
     let mut pending_names = "every node".to_owned();
     loop {
-        let poll = look(&mut client, revision);
+        let poll = poll_nodes(&mut client, revision);
         let Ok(result) = tokio::time::timeout_at(deadline, poll).await else {
             break;
         };
         let (total, pending) = result?;
         if pending.is_empty() {
-            progress.end(&format!("applied on {total} nodes"));
+            progress.finish(&format!("applied on {total} nodes"));
             return Ok(());
         }
         pending_names = pending.join(", ");
         progress.update(format!("waiting for {pending_names}"));
-        if Instant::now() + LOOK_AGAIN >= deadline {
+        if Instant::now() + POLL_INTERVAL >= deadline {
             break;
         }
-        tokio::time::sleep(LOOK_AGAIN).await;
+        tokio::time::sleep(POLL_INTERVAL).await;
     }
     let message =
         format!("the override is stored, but after {timeout:?} it is still unconfirmed on {pending_names}");
@@ -185,9 +185,9 @@ async fn wait_for_nodes(
 }
 
 /// Returns the number of live load balancers, and those that have not confirmed the overrides of `revision`.
-async fn look(client: &mut Client, revision: Revision) -> Result<(usize, Vec<String>), Failure> {
+async fn poll_nodes(client: &mut Client, revision: Revision) -> Result<(usize, Vec<String>), Failure> {
     let request = client.request(v1::GetStatusRequest {});
-    let status = answer(client.admin.get_status(request).await)?;
+    let status = into_message(client.admin.get_status(request).await)?;
     let (mut total, mut pending) = (0, Vec::new());
     for node in status.nodes {
         if node.liveness() != Liveness::Live || node.witness {

@@ -7,8 +7,8 @@ use hafleet_model::overrides::ServerPath;
 
 use super::roll::args::RollArgs;
 use crate::args::ServersArgs;
-use crate::options::{EditArgs, Expiry, SmallWriteArgs, duration, expiry};
-use crate::question::Consent;
+use crate::options::{EditArgs, Expiry, BasicWriteArgs, duration, expiry};
+use crate::prompt::ConfirmArgs;
 
 /// The commands of `server`.
 #[derive(Debug, Subcommand)]
@@ -38,7 +38,7 @@ pub(crate) enum ServerCommand {
         server: ServerPath,
         /// Write options.
         #[command(flatten)]
-        write: SmallWriteArgs,
+        write: BasicWriteArgs,
         /// Wait options.
         #[command(flatten)]
         wait: WaitArgs,
@@ -52,13 +52,13 @@ pub(crate) enum ServerCommand {
         weight: Option<u16>,
         /// Confirmation options.
         #[command(flatten)]
-        consent: Consent,
+        consent: ConfirmArgs,
         /// Expiry options.
         #[command(flatten)]
-        lasting: LastingArgs,
+        lasting: OverrideExpiryArgs,
         /// Write options.
         #[command(flatten)]
-        write: SmallWriteArgs,
+        write: BasicWriteArgs,
         /// Wait options.
         #[command(flatten)]
         wait: WaitArgs,
@@ -127,13 +127,13 @@ pub(crate) struct ServerStateArgs {
     pub server: ServerPath,
     /// Confirmation options.
     #[command(flatten)]
-    pub consent: Consent,
+    pub consent: ConfirmArgs,
     /// Expiry options.
     #[command(flatten)]
-    pub lasting: LastingArgs,
+    pub lasting: OverrideExpiryArgs,
     /// Write options.
     #[command(flatten)]
-    pub write: SmallWriteArgs,
+    pub write: BasicWriteArgs,
     /// Wait options.
     #[command(flatten)]
     pub wait: WaitArgs,
@@ -141,7 +141,7 @@ pub(crate) struct ServerStateArgs {
 
 /// The expiry option of an override.
 #[derive(Debug, Args)]
-pub(crate) struct LastingArgs {
+pub(crate) struct OverrideExpiryArgs {
     /// Expire the override after this time, such as 2h or 7d; `forever` keeps it indefinitely
     #[arg(long = "for", value_parser = expiry, value_name = "DURATION", default_value = "forever")]
     pub lasting: Expiry,

@@ -5,7 +5,7 @@ use hafleet_api::v1;
 use jiff::Timestamp;
 
 use crate::args::SourcesCommand;
-use crate::client::{Client, answer};
+use crate::client::{Client, into_message};
 use crate::failure::Failure;
 use crate::options::Target;
 use crate::print::{self, Printer, Tone, plain};
@@ -20,34 +20,34 @@ pub(crate) async fn run(
     match command {
         None | Some(SourcesCommand::List) => {
             let request = client.request(v1::ListSourcesRequest {});
-            let list = answer(client.admin.list_sources(request).await)?;
-            printer.answer(&list, |list| for_people(list, Timestamp::now()))
+            let list = into_message(client.admin.list_sources(request).await)?;
+            printer.print(&list, |list| format_sources(list, Timestamp::now()))
         }
         Some(SourcesCommand::Approve { backend, consent }) => {
             let mut expected = Vec::new();
             if !consent.yes {
-                let removal = removal(&mut client, &backend).await?;
+                let removal = pending_removal(&mut client, &backend).await?;
                 let (servers, impact) = removal.unzip();
-                consent.ask(impact, printer)?;
+                consent.confirm(impact, printer)?;
                 expected = servers.unwrap_or_default();
             }
             let request = client.request(v1::ConfirmEndpointsRequest {
                 backend: backend.clone(),
                 expected,
             });
-            let response = answer(client.admin.confirm_endpoints(request).await)?;
-            printer.answer(&response, |response| what_went(&backend, response))
+            let response = into_message(client.admin.confirm_endpoints(request).await)?;
+            printer.print(&response, |response| format_approval(&backend, response))
         }
     }
 }
 
 /// Returns the servers of `backend` whose removal is pending, if any, and a description of the impact on clients.
-async fn removal(
+async fn pending_removal(
     client: &mut Client,
     backend: &str,
 ) -> Result<Option<(Vec<String>, String)>, Failure> {
     let request = client.request(v1::ListSourcesRequest {});
-    let list = answer(client.admin.list_sources(request).await)?;
+    let list = into_message(client.admin.list_sources(request).await)?;
     let status = list.backends.into_iter().find(|entry| entry.backend == backend);
     let status = status.unwrap_or_default();
     let (pending, total) = (
@@ -55,23 +55,23 @@ async fn removal(
         status.servers,
     );
     Ok((!pending.is_empty()).then(|| {
-        let (names, count) = (print::named(&pending), pending.len());
+        let (names, count) = (print::truncated_list(&pending), pending.len());
         let impact = format!("clients will lose {count} of the {total} servers of {backend}: {names}");
         (pending, impact)
     }))
 }
 
-fn what_went(backend: &str, response: &v1::ConfirmEndpointsResponse) -> String {
+fn format_approval(backend: &str, response: &v1::ConfirmEndpointsResponse) -> String {
     if response.gone.is_empty() {
         return format!("{backend} has no pending removals");
     }
     format!(
         "approved the removal of {} from {backend}",
-        print::named(&response.gone)
+        print::truncated_list(&response.gone)
     )
 }
 
-fn for_people(list: &v1::ListSourcesResponse, now: Timestamp) -> String {
+fn format_sources(list: &v1::ListSourcesResponse, now: Timestamp) -> String {
     if list.sources.is_empty() {
         return "no backend in the spec has sources".to_owned();
     }
@@ -84,15 +84,15 @@ fn for_people(list: &v1::ListSourcesResponse, now: Timestamp) -> String {
         vec![
             plain(&backend.backend),
             plain(backend.servers.to_string()),
-            state(backend),
+            backend_state(backend),
         ]
     });
     sections.push(print::table(
         &["backend", "servers", "state"],
         backends.collect(),
     ));
-    let problems = list.sources.iter().flat_map(|source| troubles(source, now));
-    let removals = list.backends.iter().filter_map(held);
+    let problems = list.sources.iter().flat_map(|source| source_problems(source, now));
+    let removals = list.backends.iter().filter_map(format_pending_removal);
     let notes: Vec<_> = problems.chain(removals).collect();
     if !notes.is_empty() {
         sections.push(notes.join("\n"));
@@ -102,13 +102,13 @@ fn for_people(list: &v1::ListSourcesResponse, now: Timestamp) -> String {
 
 fn row(source: &v1::SourceStatus, now: Timestamp) -> Vec<(String, Tone)> {
     let last_response = match (&source.answered_at, source.error.is_empty()) {
-        (Some(at), true) => (ago(at, now), Tone::Good),
-        (Some(at), false) => (format!("{}, now failing", ago(at, now)), Tone::Bad),
+        (Some(at), true) => (format_age(at, now), Tone::Good),
+        (Some(at), false) => (format!("{}, now failing", format_age(at, now)), Tone::Bad),
         (None, true) => ("pending".to_owned(), Tone::Warning),
         (None, false) => ("never, failing".to_owned(), Tone::Bad),
     };
     let change = source.change.as_ref().map_or_else(String::new, |change| {
-        let at = change.at.as_ref().map(|at| ago(at, now));
+        let at = change.at.as_ref().map(|at| format_age(at, now));
         let counts = [
             ("+", change.added),
             ("-", change.removed),
@@ -129,7 +129,7 @@ fn row(source: &v1::SourceStatus, now: Timestamp) -> Vec<(String, Tone)> {
     ]
 }
 
-fn state(backend: &v1::BackendStatus) -> (String, Tone) {
+fn backend_state(backend: &v1::BackendStatus) -> (String, Tone) {
     match (&backend.held, backend.waiting.as_str()) {
         (Some(removal), _) => {
             let (seen, needed) = (removal.seen, removal.needed);
@@ -142,17 +142,17 @@ fn state(backend: &v1::BackendStatus) -> (String, Tone) {
 }
 
 /// Returns one line for each error, skipped entry and warning of a source.
-fn troubles(source: &v1::SourceStatus, now: Timestamp) -> Vec<String> {
+fn source_problems(source: &v1::SourceStatus, now: Timestamp) -> Vec<String> {
     let mut lines = Vec::new();
     if !source.error.is_empty() {
         let since = source.failing_since.as_ref();
-        let since = since.map(|since| format!(" since {}", ago(since, now)));
+        let since = since.map(|since| format!(" since {}", format_age(since, now)));
         let since = since.unwrap_or_default();
         lines.push(format!("{}: failing{since}: {}", source.query, source.error));
     }
     let skipped = source.left_out.iter();
     lines.extend(skipped.map(|item| {
-        let (entry, reason) = (print::within_line(&item.what), &item.why);
+        let (entry, reason) = (print::sanitize_line(&item.what), &item.why);
         let query = &source.query;
         format!("{query}: skipped {entry}: {reason}")
     }));
@@ -161,17 +161,17 @@ fn troubles(source: &v1::SourceStatus, now: Timestamp) -> Vec<String> {
     lines
 }
 
-fn held(backend: &v1::BackendStatus) -> Option<String> {
+fn format_pending_removal(backend: &v1::BackendStatus) -> Option<String> {
     let removal = backend.held.as_ref()?;
     let name = &backend.backend;
     Some(format!(
         "{name}: {}: {}; approve the removal with `hafleet source approve {name}`",
         removal.reason,
-        print::named(&removal.going)
+        print::truncated_list(&removal.going)
     ))
 }
 
-fn ago(at: &pbjson_types::Timestamp, now: Timestamp) -> String {
+fn format_age(at: &pbjson_types::Timestamp, now: Timestamp) -> String {
     match now.as_second().saturating_sub(at.seconds) {
         ..=0 => "now".to_owned(),
         seconds @ 1..=119 => format!("{seconds} s ago"),
@@ -222,7 +222,7 @@ mod tests {
             }],
             ..Default::default()
         };
-        let text = for_people(&list, Timestamp::from_second(100).unwrap());
+        let text = format_sources(&list, Timestamp::from_second(100).unwrap());
         for expected in [
             "-3 60 s ago",
             "removal of 3 pending (1 of 3 polls)",

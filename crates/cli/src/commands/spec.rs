@@ -9,9 +9,9 @@ use hafleet_model::Spec;
 use hafleet_model::spec::{self, EXAMPLES, Example};
 use serde_json::Value;
 
-use super::explain;
+use super::trace;
 use crate::args::SpecCommand;
-use crate::client::{Client, answer};
+use crate::client::{Client, into_message};
 use crate::failure::Failure;
 use crate::options::Target;
 use crate::print::{self, Printer, plain};
@@ -29,17 +29,17 @@ pub(crate) async fn run(
                 .map(|revision| revision.to_string())
                 .unwrap_or_default();
             let request = client.request(v1::GetSpecRequest { revision });
-            let response = answer(client.admin.get_spec(request).await)?;
+            let response = into_message(client.admin.get_spec(request).await)?;
             match into {
                 Some(directory) => save(&mut client, &response, &directory, printer).await,
-                None => printer.answer_file(&response, &response.spec),
+                None => printer.print_file(&response, &response.spec),
             }
         }
         SpecCommand::History { limit } => {
             let mut client = Client::connect(target).await?;
             let request = client.request(v1::ListSpecHistoryRequest { limit });
-            let history = answer(client.admin.list_spec_history(request).await)?;
-            printer.answer(&history, history_table)
+            let history = into_message(client.admin.list_spec_history(request).await)?;
+            printer.print(&history, history_table)
         }
         SpecCommand::Diff { from, to } => {
             let mut client = Client::connect(target).await?;
@@ -47,28 +47,28 @@ pub(crate) async fn run(
                 from_revision: from.to_string(),
                 to_revision: to.map(|to| to.to_string()).unwrap_or_default(),
             });
-            let diff = answer(client.admin.diff_spec(request).await)?;
+            let diff = into_message(client.admin.diff_spec(request).await)?;
             match diff.diff.as_str() {
-                "" => printer.answer(&diff, |diff| {
+                "" => printer.print(&diff, |diff| {
                     format!("revisions {} and {} are identical", diff.from_revision, diff.to_revision)
                 }),
-                text => printer.answer_file(&diff, text),
+                text => printer.print_file(&diff, text),
             }
         }
         SpecCommand::Explain { revision } => {
             let mut client = Client::connect(target).await?;
             let revision = revision.map(|revision| revision.to_string());
-            explain::show(&mut client, &revision.unwrap_or_default(), printer).await
+            trace::show(&mut client, &revision.unwrap_or_default(), printer).await
         }
         SpecCommand::Schema => {
             let schema: Value = Spec::json_schema();
-            printer.answer(&schema, |schema| format!("{schema:#}"))
+            printer.print(&schema, |schema| format!("{schema:#}"))
         }
         SpecCommand::Examples { name } => {
             let selected = EXAMPLES.into_iter();
             let selected =
                 selected.filter(|example| name.as_ref().is_none_or(|name| name == example.name));
-            printer.answer(&selected.collect::<Vec<_>>(), |selected| examples(selected))
+            printer.print(&selected.collect::<Vec<_>>(), |selected| format_examples(selected))
         }
         SpecCommand::Conflicts(_)
         | SpecCommand::Rollback { .. }
@@ -91,21 +91,21 @@ async fn save(
         let result = file::write(&path, content.as_bytes(), file::PUBLIC);
         result.with_context(|| path.display().to_string())
     };
-    file::make_directory(directory).with_context(|| directory.display().to_string())?;
+    file::create_dir_all(directory).with_context(|| directory.display().to_string())?;
     let files = loaded.spec.files.iter();
-    let external = files.filter(|(_, file)| file.kept().is_some());
+    let external = files.filter(|(_, file)| file.attachment_digest().is_some());
     let names: Vec<_> = external.map(|(name, _)| name.clone()).collect();
     for name in &names {
         let request = client.request(v1::GetSpecFilesRequest {
             revision: response.revision.clone().unwrap_or_default().revision,
             name: name.clone(),
         });
-        let file = answer(client.admin.get_spec_files(request).await)?.files;
+        let file = into_message(client.admin.get_spec_files(request).await)?.files;
         let file = file.into_iter().next().unwrap_or_default();
         write(name, &file.content)?;
     }
     write("spec.yaml", &response.spec)?;
-    printer.answer(response, |_| {
+    printer.print(response, |_| {
         let count = names.len();
         format!(
             "wrote to {}: spec.yaml and {count} other files",
@@ -115,7 +115,7 @@ async fn save(
 }
 
 /// Formats a single example as is, or several as a multi-document YAML stream that starts with an index.
-fn examples(selected: &[Example]) -> String {
+fn format_examples(selected: &[Example]) -> String {
     if let [example] = selected {
         return example.spec.trim_end().to_owned();
     }
@@ -143,13 +143,13 @@ fn history_table(history: &v1::ListSpecHistoryResponse) -> String {
         return "the fleet has no spec yet; create one with `hafleet apply FILE`".to_owned();
     }
     let mut revisions = history.revisions.clone();
-    for canary in history.tried.iter().map(tried) {
+    for canary in history.tried.iter().map(canary_history_entry) {
         let seconds = |info: &v1::RevisionInfo| info.written_at.as_ref().map(|at| at.seconds);
         let is_later = |info: &&v1::RevisionInfo| seconds(info) >= seconds(&canary);
         let index = revisions.iter().take_while(is_later).count();
         revisions.insert(index, canary);
     }
-    let table = info_table(&revisions);
+    let table = revision_table(&revisions);
     if history.conflicts.is_empty() {
         return table;
     }
@@ -157,22 +157,22 @@ fn history_table(history: &v1::ListSpecHistoryResponse) -> String {
         .conflicts
         .iter()
         .cloned()
-        .partition(|conflict| is_of_another_fleet(conflict, history.revisions.first()));
+        .partition(|conflict| is_from_another_fleet(conflict, history.revisions.first()));
     let mut sections = vec![table];
     if !own.is_empty() {
-        sections.push(format!("lost in a conflict:\n{}", info_table(&own)));
+        sections.push(format!("lost in a conflict:\n{}", revision_table(&own)));
     }
     if !foreign.is_empty() {
         sections.push(format!(
             "lost revisions from another fleet:\n{}",
-            info_table(&foreign)
+            revision_table(&foreign)
         ));
     }
     sections.join("\n\n")
 }
 
 /// Converts a rolled-back canary into a row of the history.
-fn tried(canary: &v1::TakenBack) -> v1::RevisionInfo {
+fn canary_history_entry(canary: &v1::TakenBack) -> v1::RevisionInfo {
     let provenance = canary.provenance.clone().unwrap_or_default();
     let nodes = canary.node_ids.join(", ");
     let outcome = format!("rolled back on {nodes}: {}", canary.reason);
@@ -189,7 +189,7 @@ fn tried(canary: &v1::TakenBack) -> v1::RevisionInfo {
 }
 
 /// Returns whether the revision `conflict` was written in a different fleet than `latest`.
-pub(crate) fn is_of_another_fleet(
+pub(crate) fn is_from_another_fleet(
     conflict: &v1::RevisionInfo,
     latest: Option<&v1::RevisionInfo>,
 ) -> bool {
@@ -198,13 +198,13 @@ pub(crate) fn is_of_another_fleet(
 }
 
 /// Formats a table with one row per revision.
-pub(crate) fn info_table(infos: &[v1::RevisionInfo]) -> String {
+pub(crate) fn revision_table(infos: &[v1::RevisionInfo]) -> String {
     let header = ["revision", "written", "author", "digest", "comment"];
     let row = |info: &v1::RevisionInfo| {
         let digest: String = info.digest.chars().take(8).collect();
         vec![
             plain(&info.revision),
-            plain(written(info)),
+            plain(format_written_at(info)),
             plain(&info.author),
             plain(digest),
             plain(&info.comment),
@@ -213,12 +213,12 @@ pub(crate) fn info_table(infos: &[v1::RevisionInfo]) -> String {
     print::table(&header, infos.iter().map(row).collect())
 }
 
-fn written(info: &v1::RevisionInfo) -> String {
-    time_words(info.written_at.as_ref())
+fn format_written_at(info: &v1::RevisionInfo) -> String {
+    format_timestamp(info.written_at.as_ref())
 }
 
 /// Formats a timestamp in UTC, or `-` if it is absent.
-pub(crate) fn time_words(at: Option<&pbjson_types::Timestamp>) -> String {
+pub(crate) fn format_timestamp(at: Option<&pbjson_types::Timestamp>) -> String {
     let at = at.and_then(|at| jiff::Timestamp::from_second(at.seconds).ok());
     at.map_or_else(|| "-".to_owned(), |at| at.to_string())
 }

@@ -3,16 +3,16 @@
 use std::path::Path;
 
 use hafleet_api::v1::{self, apply_status, haproxy_status, node_status};
-use hafleet_kit::words;
+use hafleet_kit::display;
 use tokio_stream::StreamExt as _;
 
 use super::health;
-use super::overrides::drained_words;
-use super::spec::{is_of_another_fleet, time_words};
+use super::overrides::format_node_drain;
+use super::spec::{is_from_another_fleet, format_timestamp};
 use crate::args::StatusArgs;
-use crate::client::{Client, answer};
+use crate::client::{Client, into_message};
 use crate::failure::{Exit, Failure};
-use crate::options::{AGENT_FILE, Target};
+use crate::options::{AGENT_CONFIG_PATH, Target};
 use crate::print::{self, Printer, Tone, plain};
 
 /// Prints the fleet's status once, or after every change with `--watch`.
@@ -22,13 +22,13 @@ pub(crate) async fn status(
     printer: Printer,
 ) -> Result<(), Failure> {
     let connection = Client::connect(target).await;
-    let mut client = connection.map_err(|failure| explain(failure, Path::new(AGENT_FILE)))?;
+    let mut client = connection.map_err(|failure| add_local_diagnosis(failure, Path::new(AGENT_CONFIG_PATH)))?;
     if !args.watch {
         let request = client.request(v1::GetStatusRequest {});
-        let status = answer(client.admin.get_status(request).await)?;
-        return printer.answer(&status, whole);
+        let status = into_message(client.admin.get_status(request).await)?;
+        return printer.print(&status, format_status);
     }
-    let mut changes = answer(client.admin.watch_status(v1::WatchStatusRequest {}).await)?;
+    let mut changes = into_message(client.admin.watch_status(v1::WatchStatusRequest {}).await)?;
     loop {
         let change = tokio::select! {
             change = changes.next() => change,
@@ -36,11 +36,11 @@ pub(crate) async fn status(
         };
         match change {
             Some(status) => {
-                if printer.is_for_people() && print::has_colour() {
+                if printer.is_human_readable() && print::has_colour() {
                     print::clear()?;
                 }
-                printer.answer(&status?, whole)?;
-                if printer.is_for_people() {
+                printer.print(&status?, format_status)?;
+                if printer.is_human_readable() {
                     print::line("\n")?;
                 }
             }
@@ -56,9 +56,9 @@ pub(crate) async fn status(
 
 /// Adds a diagnosis to a connection error if the local agent is managing HAProxy without the fleet. Only that agent
 /// knows the cause.
-fn explain(failure: Failure, agent_file: &Path) -> Failure {
+fn add_local_diagnosis(failure: Failure, agent_file: &Path) -> Failure {
     let config = hafleet_agent::Config::load(agent_file).ok();
-    let standalone = config.and_then(|config| hafleet_agent::Apart::read(&config));
+    let standalone = config.and_then(|config| hafleet_agent::StandaloneMarker::read(&config));
     match standalone.filter(|_| failure.exit == Exit::Unreachable) {
         Some(standalone) => Failure::new(
             failure.exit,
@@ -72,15 +72,15 @@ fn explain(failure: Failure, agent_file: &Path) -> Failure {
 }
 
 /// Prints only the node table.
-pub(crate) async fn nodes(target: &Target, printer: Printer) -> Result<(), Failure> {
+pub(crate) async fn list_nodes(target: &Target, printer: Printer) -> Result<(), Failure> {
     let mut client = Client::connect(target).await?;
     let request = client.request(v1::GetStatusRequest {});
-    let status = answer(client.admin.get_status(request).await)?;
-    printer.answer(&status.nodes, |nodes| node_table(nodes))
+    let status = into_message(client.admin.get_status(request).await)?;
+    printer.print(&status.nodes, |nodes| node_table(nodes))
 }
 
 /// Formats the health summary, the fleet's state and the node table.
-pub(super) fn whole(status: &v1::FleetStatus) -> String {
+pub(super) fn format_status(status: &v1::FleetStatus) -> String {
     let leadership = status.leadership.clone().unwrap_or_default();
     let leader = match (leadership.leader.as_str(), leadership.reason.as_str()) {
         ("", "") => "none".to_owned(),
@@ -89,7 +89,7 @@ pub(super) fn whole(status: &v1::FleetStatus) -> String {
     };
     let spec = status.spec.as_ref().map_or_else(
         || "none; create one with `hafleet apply FILE`".to_owned(),
-        |spec| format!("{} by {}{}", spec.revision, spec.author, comment_of(spec)),
+        |spec| format!("{} by {}{}", spec.revision, spec.author, comment_suffix(spec)),
     );
     let members = status.nodes.iter().filter(|node| !node.removed);
     let live = members
@@ -121,26 +121,26 @@ pub(super) fn whole(status: &v1::FleetStatus) -> String {
             }
         ));
     }
-    lines.extend(status.addresses.iter().map(address));
-    lines.extend(gone(status));
-    lines.extend(found(status));
-    lines.extend(lost(status));
-    let lines: Vec<_> = lines.iter().map(|line| print::wrapped(line, 8)).collect();
-    let health_summary = health::verdict(status, print::columns());
+    lines.extend(status.addresses.iter().map(format_floating_ip));
+    lines.extend(format_removed_nodes(status));
+    lines.extend(format_discovery(status));
+    lines.extend(format_conflicts(status));
+    let lines: Vec<_> = lines.iter().map(|line| print::wrap(line, 8)).collect();
+    let health_summary = health::format_health(status, print::terminal_width());
     let nodes = node_table(&status.nodes);
     format!("{health_summary}\n\n{}\n\n{nodes}", lines.join("\n"))
 }
 
 /// Formats a floating IP with its holders, and when and why they acquired it.
-fn address(status: &v1::AddressStatus) -> String {
+fn format_floating_ip(status: &v1::AddressStatus) -> String {
     let holders = status.holders.iter().map(|holder| {
-        let since = time_words(holder.since.as_ref());
+        let since = format_timestamp(holder.since.as_ref());
         match holder.cause.as_str() {
             "" => format!("{} since {since}", holder.node_id),
             cause => format!(
                 "{} since {since}: {}",
                 holder.node_id,
-                print::within_line(cause)
+                print::sanitize_line(cause)
             ),
         }
     });
@@ -152,22 +152,22 @@ fn address(status: &v1::AddressStatus) -> String {
 }
 
 /// The maximum number of lost revisions that are listed.
-const MAX_LOST: usize = 5;
+const MAX_LISTED_CONFLICTS: usize = 5;
 
 /// Formats the revisions lost in conflicts, newest first: one line for this fleet's, and one for those that a node
 /// brought from another fleet.
-fn lost(status: &v1::FleetStatus) -> Vec<String> {
+fn format_conflicts(status: &v1::FleetStatus) -> Vec<String> {
     let (foreign, own): (Vec<_>, Vec<_>) = status
         .conflicts
         .iter()
-        .partition(|conflict| is_of_another_fleet(conflict, status.spec.as_ref()));
-    let own = named(&own).map(|revisions| {
+        .partition(|conflict| is_from_another_fleet(conflict, status.spec.as_ref()));
+    let own = list_revisions(&own).map(|revisions| {
         format!(
             "lost    {revisions}, in conflict with the current spec; see `hafleet spec conflicts` \
              for details and next steps"
         )
     });
-    let foreign = named(&foreign).map(|revisions| {
+    let foreign = list_revisions(&foreign).map(|revisions| {
         format!(
             "lost    {revisions}, from another fleet, brought by a node that joined this one; see \
              `hafleet spec conflicts` for details and next steps"
@@ -177,16 +177,16 @@ fn lost(status: &v1::FleetStatus) -> Vec<String> {
 }
 
 /// Lists the first revisions in `conflicts` and counts the rest. Returns `None` if there are none.
-fn named(conflicts: &[&v1::RevisionInfo]) -> Option<String> {
+fn list_revisions(conflicts: &[&v1::RevisionInfo]) -> Option<String> {
     let revisions = conflicts.iter().map(|conflict| &conflict.revision);
-    (!conflicts.is_empty()).then(|| hafleet_kit::abridged(revisions, MAX_LOST))
+    (!conflicts.is_empty()).then(|| hafleet_kit::abridged(revisions, MAX_LISTED_CONFLICTS))
 }
 
 /// The maximum number of removed nodes that are listed.
-const MAX_GONE: usize = 5;
+const MAX_LISTED_REMOVED_NODES: usize = 5;
 
 /// Formats the nodes that left or were removed and have not rejoined, most recent first.
-fn gone(status: &v1::FleetStatus) -> Option<String> {
+fn format_removed_nodes(status: &v1::FleetStatus) -> Option<String> {
     let has_rejoined = |removed: &&v1::RemovedNode| status.nodes.iter().any(|node| node.id == removed.node_id);
     let mut removed: Vec<_> = status
         .removed
@@ -200,23 +200,23 @@ fn gone(status: &v1::FleetStatus) -> Option<String> {
             .map_or(0, |since| since.seconds)
     };
     removed.sort_by_key(|removed| std::cmp::Reverse(since(removed)));
-    let entries = removed.iter().take(MAX_GONE).map(|removed| {
+    let entries = removed.iter().take(MAX_LISTED_REMOVED_NODES).map(|removed| {
         let provenance = removed.provenance.clone().unwrap_or_default();
-        let at = time_words(provenance.since.as_ref());
+        let at = format_timestamp(provenance.since.as_ref());
         format!(
             "{} ({} {at}, by {})",
             removed.node_id, removed.reason, provenance.author
         )
     });
     let mut entries: Vec<_> = entries.collect();
-    if let Some(more) = removed.len().checked_sub(MAX_GONE).filter(|more| *more > 0) {
+    if let Some(more) = removed.len().checked_sub(MAX_LISTED_REMOVED_NODES).filter(|more| *more > 0) {
         entries.push(format!("{more} more"));
     }
     (!entries.is_empty()).then(|| format!("removed {}", entries.join(", ")))
 }
 
 /// Reports how many nodes have the latest discovered servers. Returns `None` before the first discovery result.
-fn found(status: &v1::FleetStatus) -> Option<String> {
+fn format_discovery(status: &v1::FleetStatus) -> Option<String> {
     let latest = &status.endpoints.as_ref()?.revision;
     let is_current = |node: &&v1::NodeStatus| {
         let state = node.endpoints.as_ref();
@@ -230,11 +230,11 @@ fn found(status: &v1::FleetStatus) -> Option<String> {
     ))
 }
 
-fn comment_of(info: &v1::RevisionInfo) -> String {
+fn comment_suffix(info: &v1::RevisionInfo) -> String {
     if info.comment.is_empty() {
         String::new()
     } else {
-        format!(": {}", print::within_line(&info.comment))
+        format!(": {}", print::sanitize_line(&info.comment))
     }
 }
 
@@ -256,16 +256,16 @@ pub(crate) fn node_table(nodes: &[v1::NodeStatus]) -> String {
     );
     let drained = nodes.iter().filter_map(|node| {
         let drained = node.drained.as_ref()?;
-        Some(drained_words(&node.id, drained))
+        Some(format_node_drain(&node.id, drained))
     });
     let unfit = nodes.iter().filter(|node| !node.unfit.is_empty());
     let unfit = unfit.map(|node| format!("{}: unfit to lead: {}", node.id, node.unfit));
-    let certificates = nodes.iter().filter_map(certificate_trouble);
-    let notes = nodes.iter().filter_map(trouble).chain(certificates);
+    let certificates = nodes.iter().filter_map(certificate_problem);
+    let notes = nodes.iter().filter_map(node_problem).chain(certificates);
     let local_configs = nodes.iter().filter_map(|node| {
         let config = node.own_configuration.as_ref();
         let config = config.filter(|_| node.tries.is_empty())?;
-        let (id, description) = (&node.id, own_words(config));
+        let (id, description) = (&node.id, describe_local_config(config));
         let error_suffix = match config.error.as_str() {
             "" => String::new(),
             error => format!("; HAProxy is not running it: {error}"),
@@ -274,13 +274,13 @@ pub(crate) fn node_table(nodes: &[v1::NodeStatus]) -> String {
             "{id}: running {description}{error_suffix}; switch to the fleet's spec with `hafleet node follow-fleet {id}`"
         ))
     });
-    let clocks = nodes.iter().filter_map(clock_trouble);
+    let clocks = nodes.iter().filter_map(clock_problem);
     let notes = notes
         .chain(clocks)
         .chain(unfit)
         .chain(local_configs)
         .chain(drained);
-    let notes = notes.map(|note| print::wrapped(&note, 2));
+    let notes = notes.map(|note| print::wrap(&note, 2));
     let notes = notes.collect::<Vec<_>>().join("\n");
     if notes.is_empty() {
         table
@@ -290,12 +290,12 @@ pub(crate) fn node_table(nodes: &[v1::NodeStatus]) -> String {
 }
 
 /// Describes the local configuration that a node runs instead of the fleet's spec.
-pub(crate) fn own_words(config: &v1::OwnConfiguration) -> String {
+pub(crate) fn describe_local_config(config: &v1::OwnConfiguration) -> String {
     let comment = match config.comment.as_str() {
         "" => String::new(),
-        comment => format!(" ({})", print::within_line(comment)),
+        comment => format!(" ({})", print::sanitize_line(comment)),
     };
-    let since = time_words(config.since.as_ref());
+    let since = format_timestamp(config.since.as_ref());
     format!(
         "a local configuration, set by {} at {since}{comment}",
         config.author
@@ -356,12 +356,12 @@ fn row(node: &v1::NodeStatus) -> Vec<(String, Tone)> {
         plain(pid),
         spec,
         plain(apply.change),
-        certificate(node),
+        certificate_cell(node),
     ]
 }
 
 /// Returns the table cell with the remaining lifetime of the node's certificate.
-fn certificate(node: &v1::NodeStatus) -> (String, Tone) {
+fn certificate_cell(node: &v1::NodeStatus) -> (String, Tone) {
     let Some(certificate) = &node.certificate else {
         return ("?".to_owned(), Tone::Plain);
     };
@@ -384,7 +384,7 @@ fn seconds_left(certificate: &v1::NodeCertificate) -> i64 {
     expiry.saturating_sub(jiff::Timestamp::now().as_second())
 }
 
-fn certificate_trouble(node: &v1::NodeStatus) -> Option<String> {
+fn certificate_problem(node: &v1::NodeStatus) -> Option<String> {
     let certificate = node.certificate.as_ref()?;
     if node.liveness() != node_status::Liveness::Live {
         return None;
@@ -403,17 +403,17 @@ fn certificate_trouble(node: &v1::NodeStatus) -> Option<String> {
 }
 
 /// Describes the clock skew between a node and its peers, if there is any.
-fn clock_trouble(node: &v1::NodeStatus) -> Option<String> {
+fn clock_problem(node: &v1::NodeStatus) -> Option<String> {
     let seconds = node.clock_ahead.as_ref()?.seconds;
     let direction = if seconds < 0 { "behind" } else { "ahead of" };
     Some(format!(
         "{}: clock is {} {direction} the other nodes; synchronise it with NTP (chrony, systemd-timesyncd)",
         node.id,
-        words::span(seconds.unsigned_abs())
+        display::format_seconds(seconds.unsigned_abs())
     ))
 }
 
-fn trouble(node: &v1::NodeStatus) -> Option<String> {
+fn node_problem(node: &v1::NodeStatus) -> Option<String> {
     if node.liveness() != node_status::Liveness::Live {
         return Some(match node.liveness_reason.as_str() {
             "it has left" => format!(
@@ -446,7 +446,7 @@ fn trouble(node: &v1::NodeStatus) -> Option<String> {
 mod tests {
     use super::*;
 
-    fn with_lost(count: u32) -> v1::FleetStatus {
+    fn status_with_conflicts(count: u32) -> v1::FleetStatus {
         let conflicts = (1..=count).rev().map(|number| v1::RevisionInfo {
             revision: format!("3.{number}"),
             ..v1::RevisionInfo::default()
@@ -459,10 +459,10 @@ mod tests {
 
     #[test]
     fn only_newest_conflicts_are_listed() {
-        assert!(lost(&with_lost(0)).is_empty());
-        let few = lost(&with_lost(2)).concat();
+        assert!(format_conflicts(&status_with_conflicts(0)).is_empty());
+        let few = format_conflicts(&status_with_conflicts(2)).concat();
         assert!(few.starts_with("lost    3.2, 3.1, in conflict"), "{few}");
-        let many = lost(&with_lost(246)).concat();
+        let many = format_conflicts(&status_with_conflicts(246)).concat();
         let expected = "3.246, 3.245, 3.244, 3.243, 3.242 and 241 more, ";
         assert!(many.contains(expected), "{many}");
         assert!(many.contains("`hafleet spec conflicts`"), "{many}");

@@ -7,7 +7,7 @@ use hafleet_api::v1::{self, problem};
 use hafleet_model::Revision;
 use tokio::time::Instant;
 
-use crate::client::{Client, answer};
+use crate::client::{Client, into_message};
 use crate::failure::{Exit, Failure};
 use crate::options::WriteArgs;
 use crate::print;
@@ -34,7 +34,7 @@ pub(super) fn describe(analysis: &v1::TrafficAnalysis) -> String {
     };
     match analysis.reason.as_str() {
         "" => format!("traffic analysis {verdict}"),
-        reason => format!("traffic analysis {verdict}: {}", print::within_line(reason)),
+        reason => format!("traffic analysis {verdict}: {}", print::sanitize_line(reason)),
     }
 }
 
@@ -60,7 +60,7 @@ pub(super) async fn wait(
     accept: &[String],
     deadline: Instant,
 ) -> v1::TrafficAnalysis {
-    let _progress = Progress::begin("analysing traffic");
+    let _progress = Progress::start("analysing traffic");
     let legacy_deadline = Instant::now() + LEGACY_WAIT;
     loop {
         let request = client.request(v1::GetRolloutRequest {
@@ -80,12 +80,12 @@ pub(super) async fn wait(
         match (analysis, is_final) {
             (Some(analysis), true) if analysis.verdict() == Verdict::Failed => return analysis,
             (analysis, true) => match legacy_analysis(client, revision, accept).await {
-                Legacy::Failed(reason) => {
+                LegacyAnalysis::Failed(reason) => {
                     let verdict = Verdict::Failed.into();
                     return v1::TrafficAnalysis { verdict, reason };
                 }
-                Legacy::Pending if Instant::now() < legacy_deadline => {}
-                Legacy::Pending | Legacy::Done => {
+                LegacyAnalysis::Pending if Instant::now() < legacy_deadline => {}
+                LegacyAnalysis::Pending | LegacyAnalysis::Done => {
                     let too_old = "the leader is too old to analyse traffic";
                     return analysis.unwrap_or_else(|| inconclusive(too_old));
                 }
@@ -99,17 +99,17 @@ pub(super) async fn wait(
     }
 }
 
-enum Legacy {
+enum LegacyAnalysis {
     Failed(String),
     Pending,
     Done,
 }
 
 /// Checks for unanswered requests that started with `revision`, which is all that agents of release 0.3.0 report.
-async fn legacy_analysis(client: &mut Client, revision: Revision, accept: &[String]) -> Legacy {
+async fn legacy_analysis(client: &mut Client, revision: Revision, accept: &[String]) -> LegacyAnalysis {
     let request = client.request(v1::GetStatusRequest {});
-    let Ok(status) = answer(client.admin.get_status(request).await) else {
-        return Legacy::Pending;
+    let Ok(status) = into_message(client.admin.get_status(request).await) else {
+        return LegacyAnalysis::Pending;
     };
     let nodes = status.nodes.iter().filter(|node| {
         let is_live = node.liveness() == v1::node_status::Liveness::Live;
@@ -127,13 +127,13 @@ async fn legacy_analysis(client: &mut Client, revision: Revision, accept: &[Stri
         .iter()
         .filter(|problem| problem.level() == problem::Level::Critical);
     if let Some(problem) = critical.find(|problem| caused.contains(&&problem.subject)) {
-        return Legacy::Failed(problem.sentence.clone());
+        return LegacyAnalysis::Failed(problem.sentence.clone());
     }
     let is_done = |answers: &v1::Answers| {
         (answers.watched_revision.parse::<Revision>()).is_ok_and(|watched| watched >= revision)
     };
     match answers.all(is_done) {
-        true => Legacy::Done,
-        false => Legacy::Pending,
+        true => LegacyAnalysis::Done,
+        false => LegacyAnalysis::Pending,
     }
 }

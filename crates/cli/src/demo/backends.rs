@@ -8,7 +8,7 @@ use axum::routing::get;
 use tokio::net::TcpListener;
 use tokio::task::JoinSet;
 
-use super::missing;
+use super::prerequisite_error;
 use crate::failure::Failure;
 
 /// The name and last address octet of each server, matching the default spec.
@@ -21,7 +21,7 @@ pub(super) async fn serve() -> Result<JoinSet<()>, Failure> {
     for (name, last_octet) in SERVERS {
         let address = IpAddr::V4(Ipv4Addr::new(127, 0, 0, last_octet));
         let listener = TcpListener::bind((address, PORT)).await.map_err(|error| {
-            missing(
+            prerequisite_error(
                 &format!("cannot bind {address}:{PORT} ({error})"),
                 "stop the process that listens there",
             )

@@ -8,23 +8,23 @@ use std::time::Duration;
 
 use anyhow::Context as _;
 use hafleet_api::v1;
-use hafleet_identity::{Authority, IssueRequest, PersonName, Principal, Role};
+use hafleet_identity::{RootCa, IssueRequest, UserName, Principal, Role};
 use hafleet_kit::file;
 use hafleet_model::{FleetName, NodeId};
 use tempfile::TempDir;
 use tokio::net::TcpListener;
 
-use super::claim::Claim;
-use super::{at, missing};
+use super::directory_lock::DirectoryLock;
+use super::{with_path, prerequisite_error};
 use crate::client::DEFAULT_PORT;
-use crate::commands::pki::{issuer, ledger};
+use crate::commands::pki::{intermediate_ca, ledger};
 use crate::failure::Failure;
 use crate::options::Target;
 
 /// The frontend port in the default spec.
 const TRAFFIC_PORT: u16 = 8080;
 /// The last octet of the first node's address.
-const FIRST_ADDRESS: u8 = 11;
+const FIRST_OCTET: u8 = 11;
 
 /// One load balancer of the demo.
 pub(super) struct DemoNode {
@@ -35,7 +35,7 @@ pub(super) struct DemoNode {
 }
 
 impl DemoNode {
-    pub(super) fn config(&self) -> PathBuf {
+    pub(super) fn config_path(&self) -> PathBuf {
         self.dir.join("agent.toml")
     }
 
@@ -50,17 +50,17 @@ pub(super) struct Layout {
     /// The temporary directory, if `--dir` was not given.
     temporary: Option<TempDir>,
     /// The lock on the directory given with `--dir`.
-    claim: Option<Claim>,
+    lock: Option<DirectoryLock>,
     nodes: Vec<DemoNode>,
 }
 
 impl Layout {
     /// Locks `dir`, or creates a temporary directory. Existing files are left untouched.
-    pub(super) fn claim(count: u8, dir: Option<&Path>) -> Result<Self, Failure> {
-        let addresses = (0..count).map(address);
+    pub(super) fn reserve(count: u8, dir: Option<&Path>) -> Result<Self, Failure> {
+        let addresses = (0..count).map(node_address);
         let (root, temporary, lock) = match dir {
             Some(dir) => {
-                let lock = Claim::of(dir, addresses.clone())?;
+                let lock = DirectoryLock::acquire(dir, addresses.clone())?;
                 (lock.directory().to_owned(), None, Some(lock))
             }
             None => {
@@ -75,14 +75,14 @@ impl Layout {
             nodes: nodes.collect::<Result<_, _>>()?,
             root,
             temporary,
-            claim: lock,
+            lock,
         })
     }
 
     /// Removes the files of any earlier demo, and writes the agents' files.
     pub(super) fn write(&self) -> Result<(), Failure> {
-        if let Some(lock) = &self.claim {
-            lock.empty()?;
+        if let Some(lock) = &self.lock {
+            lock.clear()?;
         }
         self.write_files().map_err(Failure::from)
     }
@@ -96,7 +96,7 @@ impl Layout {
     }
 
     /// Returns the directory of the admin identity.
-    pub(super) fn admin(&self) -> PathBuf {
+    pub(super) fn admin_identity_dir(&self) -> PathBuf {
         self.root.join("admin")
     }
 
@@ -108,13 +108,13 @@ impl Layout {
                 .iter()
                 .map(|node| format!("{}:{DEFAULT_PORT}", node.address))
                 .collect(),
-            identity: Some(self.admin()),
+            identity: Some(self.admin_identity_dir()),
             timeout: Some(Duration::from_secs(30)),
         }
     }
 
     /// Returns the PID of the leader's agent.
-    pub(super) fn pid_of_leader(&self, status: &v1::FleetStatus) -> Option<u32> {
+    pub(super) fn leader_pid(&self, status: &v1::FleetStatus) -> Option<u32> {
         let leader = &status.leadership.as_ref()?.leader;
         let node = self.nodes.iter().find(|node| node.id.as_str() == leader)?;
         std::fs::read_to_string(node.pid_file())
@@ -125,12 +125,12 @@ impl Layout {
     }
 
     /// Fails if a node's agent port or frontend port is in use.
-    pub(super) async fn find_taken_addresses(&self) -> Result<(), Failure> {
+    pub(super) async fn check_ports_are_free(&self) -> Result<(), Failure> {
         for node in &self.nodes {
             for port in [DEFAULT_PORT, TRAFFIC_PORT] {
                 if let Err(error) = TcpListener::bind((node.address, port)).await {
                     let problem = format!("cannot bind {}:{port} ({error})", node.address);
-                    return Err(missing(
+                    return Err(prerequisite_error(
                         &problem,
                         "stop the process that listens there, which may be another demo",
                     ));
@@ -149,34 +149,34 @@ impl Layout {
     }
 
     fn write_files(&self) -> anyhow::Result<()> {
-        let root_ca = Authority::create(FleetName::new("demo")?)?;
+        let root_ca = RootCa::create(FleetName::new("demo")?)?;
         let pki = self.root.join("pki");
-        at(&pki, file::make_directory(&pki))?;
+        with_path(&pki, file::create_dir_all(&pki))?;
         root_ca.save(&pki)?;
-        let admin = Principal::Person {
-            name: PersonName::new("demo")?,
+        let admin = Principal::User {
+            name: UserName::new("demo")?,
             role: Role::Admin,
         };
         let issue = |request: &IssueRequest, dir: &Path| issue(&root_ca, &pki, request, dir);
-        issue(&IssueRequest::new(admin), &self.admin())?;
+        issue(&IssueRequest::new(admin), &self.admin_identity_dir())?;
         let seeds: Vec<_> = self
             .nodes
             .iter()
             .map(|node| format!("\"{}:{DEFAULT_PORT}\"", node.address))
             .collect();
         let first = self.nodes.first().context("the demo has no nodes")?;
-        let intermediate_ca = issuer::make(&root_ca, &pki)?;
-        issuer::lay(&intermediate_ca, &first.dir.join("data/identity"))?;
+        let intermediate_ca = intermediate_ca::create(&root_ca, &pki)?;
+        intermediate_ca::stage(&intermediate_ca, &first.dir.join("data/identity"))?;
         for node in &self.nodes {
             let request = IssueRequest::node(node.id.clone(), vec![node.address]);
             issue(&request, &node.dir.join("identity"))?;
             let certificates = node.dir.join("certificates");
-            at(&certificates, file::make_directory(&certificates))?;
-            at(
-                &node.config(),
+            with_path(&certificates, file::create_dir_all(&certificates))?;
+            with_path(
+                &node.config_path(),
                 file::write(
-                    &node.config(),
-                    agent_file(node, &seeds.join(", ")).as_bytes(),
+                    &node.config_path(),
+                    agent_config(node, &seeds.join(", ")).as_bytes(),
                     file::PUBLIC,
                 ),
             )?;
@@ -186,9 +186,9 @@ impl Layout {
 }
 
 /// Returns the address of the node with the zero-based `index`.
-fn address(index: u8) -> IpAddr {
+fn node_address(index: u8) -> IpAddr {
     // Skip 127.0.0.21 to 127.0.0.24, which the backend servers use.
-    let last_octet = FIRST_ADDRESS + index + if index >= 10 { 14 } else { 0 };
+    let last_octet = FIRST_OCTET + index + if index >= 10 { 14 } else { 0 };
     IpAddr::V4(Ipv4Addr::new(127, 0, 0, last_octet))
 }
 
@@ -202,19 +202,19 @@ fn node(root: &Path, index: usize, address: IpAddr) -> anyhow::Result<DemoNode> 
 }
 
 fn issue(
-    root_ca: &Authority,
+    root_ca: &RootCa,
     pki: &Path,
     request: &IssueRequest,
     dir: &Path,
 ) -> anyhow::Result<()> {
-    at(dir, file::make_directory(dir))?;
+    with_path(dir, file::create_dir_all(dir))?;
     let issued = root_ca.issue(request)?;
-    ledger::note(pki, &issued)?;
+    ledger::record_certificate(pki, &issued)?;
     issued.save(root_ca.certificate_pem(), dir)?;
     Ok(())
 }
 
-fn agent_file(node: &DemoNode, seeds: &str) -> String {
+fn agent_config(node: &DemoNode, seeds: &str) -> String {
     let dir = node.dir.display();
     format!(
         "node_id = \"{id}\"\nfleet = \"demo\"\naddress = \"{address}\"\nseeds = [{seeds}]\n\

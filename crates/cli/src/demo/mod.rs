@@ -4,9 +4,9 @@
 //! backend servers receive the traffic. All files are in one directory, and all processes stop when the command exits.
 
 mod backends;
-mod claim;
+mod directory_lock;
 mod layout;
-mod members;
+mod agents;
 
 use std::path::Path;
 use std::time::Duration;
@@ -17,19 +17,19 @@ use tokio::signal::unix::{SignalKind, signal};
 use tokio::time::Instant;
 
 use self::layout::Layout;
-use self::members::Members;
+use self::agents::AgentProcesses;
 use crate::args::DemoArgs;
-use crate::client::{Client, answer};
+use crate::client::{Client, into_message};
 use crate::commands::status::node_table;
 use crate::failure::{Exit, Failure};
 use crate::options::Target;
 use crate::print::{self, Printer};
 use crate::progress::Progress;
 
-const SPEC: &str = include_str!("../../../../examples/demo.yaml");
+const DEFAULT_SPEC: &str = include_str!("../../../../examples/demo.yaml");
 /// The time limit for each startup phase: electing a leader, then applying the spec.
 const READY_TIMEOUT: Duration = Duration::from_secs(60);
-const LOOK_INTERVAL: Duration = Duration::from_millis(200);
+const POLL_INTERVAL: Duration = Duration::from_millis(200);
 
 /// Starts the fleet, prints usage hints, and shuts the fleet down on a signal or after `--for`.
 pub(crate) async fn run(args: DemoArgs, printer: Printer) -> Result<(), Failure> {
@@ -37,50 +37,50 @@ pub(crate) async fn run(args: DemoArgs, printer: Printer) -> Result<(), Failure>
     let spec = match &args.spec {
         Some(file) => std::fs::read_to_string(file)
             .map_err(|error| Failure::invalid(format_args!("{}: {error}", file.display())))?,
-        None => SPEC.to_owned(),
+        None => DEFAULT_SPEC.to_owned(),
     };
-    members::find_haproxy().await?;
+    agents::find_haproxy().await?;
     if !rustix::process::geteuid().is_root() {
         print::note(
             "not running as root: reloads hand over listening sockets, but cannot fall back to dropping SYNs",
         );
     }
-    let layout = Layout::claim(args.nodes, args.dir.as_deref())?;
-    layout.find_taken_addresses().await?;
+    let layout = Layout::reserve(args.nodes, args.dir.as_deref())?;
+    layout.check_ports_are_free().await?;
     layout.write()?;
     let _backends = backends::serve().await?;
-    let mut agents = Members::start(&layout).await?;
+    let mut agents = AgentProcesses::start(&layout).await?;
     let outcome = tokio::select! {
-        outcome = show(&layout, &mut agents, &spec, &args, printer) => outcome,
+        outcome = run_fleet(&layout, &mut agents, &spec, &args, printer) => outcome,
         _ = tokio::signal::ctrl_c() => Ok(()),
         _ = terminate.recv() => Ok(()),
     };
     print::note("stopping the fleet");
-    agents.end(&layout).await;
+    agents.stop(&layout).await;
     layout.remove()?;
     outcome
 }
 
-async fn show(
+async fn run_fleet(
     layout: &Layout,
-    agents: &mut Members,
+    agents: &mut AgentProcesses,
     spec: &str,
     args: &DemoArgs,
     printer: Printer,
 ) -> Result<(), Failure> {
     let target = layout.target();
-    let mut client = until_led(&target, layout, agents).await?;
+    let mut client = wait_for_leader(&target, layout, agents).await?;
     let request = client.request(v1::ApplySpecRequest {
         spec: spec.to_owned(),
         comment: "the demo's spec".into(),
         ..v1::ApplySpecRequest::default()
     });
-    let response = answer(client.admin.apply_spec(request).await)?;
+    let response = into_message(client.admin.apply_spec(request).await)?;
     let revision = response.revision.unwrap_or_default().revision;
-    let status = until_served(&mut client, &revision, agents).await?;
+    let status = wait_for_revision(&mut client, &revision, agents).await?;
     let request = client.request(v1::CreateLoginRequest {});
-    let login = answer(client.admin.create_login(request).await)?;
-    printer.answer(&status, |status| ready_text(layout, status, &login.url))?;
+    let login = into_message(client.admin.create_login(request).await)?;
+    printer.print(&status, |status| ready_text(layout, status, &login.url))?;
     print::line("fleet ready")?;
     let run_time = args.run_for.0.unwrap_or(Duration::MAX);
     agents.watch_for(run_time).await;
@@ -88,18 +88,18 @@ async fn show(
 }
 
 /// Waits until every agent is live and a leader is elected.
-async fn until_led(
+async fn wait_for_leader(
     target: &Target,
     layout: &Layout,
-    agents: &mut Members,
+    agents: &mut AgentProcesses,
 ) -> Result<Client, Failure> {
-    let mut progress = Progress::begin("waiting for the agents to join the fleet");
+    let mut progress = Progress::start("waiting for the agents to join the fleet");
     let deadline = Instant::now() + READY_TIMEOUT;
     loop {
-        agents.fail_if_ended()?;
+        agents.ensure_running()?;
         if let Ok(mut client) = Client::connect(target).await {
             let request = client.request(v1::GetStatusRequest {});
-            let status = answer(client.admin.get_status(request).await)?;
+            let status = into_message(client.admin.get_status(request).await)?;
             let live = status
                 .nodes
                 .iter()
@@ -107,33 +107,33 @@ async fn until_led(
                 .count();
             let leader = status.leadership.unwrap_or_default().leader;
             if live == layout.nodes().len() && !leader.is_empty() {
-                progress.end(&format!("{live} agents have joined; the leader is {leader}"));
+                progress.finish(&format!("{live} agents have joined; the leader is {leader}"));
                 return Ok(client);
             }
-            progress.say(format!(
+            progress.set_message(format!(
                 "{live} of {} agents have joined",
                 layout.nodes().len()
             ));
         }
-        late(deadline, "the agents did not form a fleet", layout)?;
-        tokio::time::sleep(LOOK_INTERVAL).await;
+        check_deadline(deadline, "the agents did not form a fleet", layout)?;
+        tokio::time::sleep(POLL_INTERVAL).await;
     }
 }
 
 /// Waits until every HAProxy runs `revision`.
-async fn until_served(
+async fn wait_for_revision(
     client: &mut Client,
     revision: &str,
-    agents: &mut Members,
+    agents: &mut AgentProcesses,
 ) -> Result<v1::FleetStatus, Failure> {
-    let progress = Progress::begin(format!(
+    let progress = Progress::start(format!(
         "waiting for every HAProxy to apply revision {revision}"
     ));
     let deadline = Instant::now() + READY_TIMEOUT;
     loop {
-        agents.fail_if_ended()?;
+        agents.ensure_running()?;
         let request = client.request(v1::GetStatusRequest {});
-        let status = answer(client.admin.get_status(request).await)?;
+        let status = into_message(client.admin.get_status(request).await)?;
         let states = status
             .nodes
             .iter()
@@ -148,7 +148,7 @@ async fn until_served(
             apply.state() == apply_status::State::Applied && apply.revision == revision
         };
         if states.clone().all(is_applied) {
-            progress.end(&format!("every HAProxy runs revision {revision}"));
+            progress.finish(&format!("every HAProxy runs revision {revision}"));
             return Ok(status);
         }
         if Instant::now() >= deadline {
@@ -157,11 +157,11 @@ async fn until_served(
                 format!("timed out waiting for every HAProxy to apply revision {revision}"),
             ));
         }
-        tokio::time::sleep(LOOK_INTERVAL).await;
+        tokio::time::sleep(POLL_INTERVAL).await;
     }
 }
 
-fn late(deadline: Instant, problem: &str, layout: &Layout) -> Result<(), Failure> {
+fn check_deadline(deadline: Instant, problem: &str, layout: &Layout) -> Result<(), Failure> {
     if Instant::now() < deadline {
         return Ok(());
     }
@@ -209,10 +209,10 @@ fn ready_text(layout: &Layout, status: &v1::FleetStatus, dashboard: &str) -> Str
         urls = urls.join(" "),
         root = layout.root().display(),
         endpoints = layout.target().endpoint.join(","),
-        admin = layout.admin().display(),
+        admin = layout.admin_identity_dir().display(),
         address = first.address,
         pid = layout
-            .pid_of_leader(status)
+            .leader_pid(status)
             .map_or_else(|| "PID".to_owned(), |pid| pid.to_string()),
         leader = status.leadership.clone().unwrap_or_default().leader,
     )
@@ -230,13 +230,13 @@ fn path_export() -> String {
 }
 
 /// Creates the error for an unmet prerequisite.
-fn missing(problem: &str, remedy: &str) -> Failure {
+fn prerequisite_error(problem: &str, remedy: &str) -> Failure {
     Failure::new(
         Exit::Failed,
         format!("cannot start the demo: {problem}; {remedy}"),
     )
 }
 
-fn at<T>(path: &Path, result: std::io::Result<T>) -> anyhow::Result<T> {
+fn with_path<T>(path: &Path, result: std::io::Result<T>) -> anyhow::Result<T> {
     result.with_context(|| path.display().to_string())
 }

@@ -4,31 +4,31 @@
 //! A haproxy.cfg is wrapped in a spec's `haproxy_cfg` field. Its diagnostics are mapped back to the original files and
 //! lines.
 
-mod beside;
-mod text;
+mod referenced_files;
+mod encoding;
 
 use std::collections::HashMap;
 use std::fs;
 use std::path::{Path, PathBuf};
 
-use hafleet_api::failure::findings;
+use hafleet_api::failure::diagnostics;
 use hafleet_api::v1;
 use hafleet_haproxy::elb;
-use hafleet_haproxy::text::begins_section;
+use hafleet_haproxy::text::is_section_keyword;
 use hafleet_model::Spec;
-use hafleet_model::spec::{self, Finding, Findings, LoadedSpec, MAX_SPEC_BYTES, NetworkList};
+use hafleet_model::spec::{self, Diagnostic, Diagnostics, LoadedSpec, MAX_SPEC_BYTES, NetworkList};
 use tonic::{Code, Status};
 
-pub(crate) use beside::read as read_content;
+pub(crate) use referenced_files::read as read_content;
 
 use crate::client::Client;
 use crate::failure::Failure;
 
 /// The spec field that holds a complete haproxy.cfg.
-const WHOLE: &str = "haproxy_cfg";
+const HAPROXY_CFG_FIELD: &str = "haproxy_cfg";
 
 /// The maximum number of characters of a source line that an error quotes.
-const MOST_SHOWN: usize = 120;
+const MAX_EXCERPT_CHARS: usize = 120;
 
 /// A spec and the files that it was read from.
 #[derive(Debug)]
@@ -40,12 +40,12 @@ pub(crate) struct SpecFile {
     /// The directory against which `from` paths are resolved.
     directory: PathBuf,
     /// The files of a haproxy.cfg. Empty for a YAML or JSON spec.
-    parts: Vec<Part>,
+    parts: Vec<ConfigPart>,
 }
 
 /// One file of a haproxy.cfg.
 #[derive(Debug)]
-struct Part {
+struct ConfigPart {
     name: String,
     text: String,
 }
@@ -57,12 +57,12 @@ impl SpecFile {
     /// Fails if a file is unreadable or is not text, or if a spec is combined with other files.
     pub(crate) fn read(paths: &[PathBuf]) -> Result<Self, Failure> {
         let mut parts = Vec::new();
-        for path in paths.iter().map(|path| files(path)) {
+        for path in paths.iter().map(|path| expand_path(path)) {
             for path in path? {
-                parts.push((path.clone(), Part::read(&path)?));
+                parts.push((path.clone(), ConfigPart::read(&path)?));
             }
         }
-        let is_spec = |(path, part): &(PathBuf, Part)| !is_haproxy_cfg(path, &part.text);
+        let is_spec = |(path, part): &(PathBuf, ConfigPart)| !is_haproxy_cfg(path, &part.text);
         let mut specs = parts.iter().filter(|part| is_spec(part));
         match (specs.next(), parts.len()) {
             (Some((path, spec)), 1) => Ok(Self {
@@ -75,13 +75,13 @@ impl SpecFile {
                 "{} is not a haproxy.cfg; only haproxy.cfg files can be combined, and a spec must be a single file",
                 spec.name
             ))),
-            (None, _) => Ok(Self::of_parts(
+            (None, _) => Ok(Self::from_parts(
                 parts.into_iter().map(|(_, part)| part).collect(),
             )),
         }
     }
 
-    fn of_parts(parts: Vec<Part>) -> Self {
+    fn from_parts(parts: Vec<ConfigPart>) -> Self {
         let mut file = Self {
             text: String::new(),
             name: parts
@@ -105,7 +105,7 @@ impl SpecFile {
                 joined.push('\n');
             }
         }
-        self.text = spec::of_haproxy_cfg(&joined, current);
+        self.text = spec::wrap_haproxy_cfg(&joined, current);
     }
 
     /// Copies the settings that a haproxy.cfg cannot express, such as DNS records, ACME certificates and the rollout
@@ -113,7 +113,7 @@ impl SpecFile {
     ///
     /// Returns the revision that they came from, which the write must expect to be current. Returns `None` if this is
     /// not a haproxy.cfg or the fleet has no spec.
-    pub(crate) async fn keep_names(
+    pub(crate) async fn inherit_fleet_settings(
         &mut self,
         client: &mut Client,
     ) -> Result<Option<String>, Failure> {
@@ -140,19 +140,19 @@ impl SpecFile {
     /// Parses and validates the spec. Errors include their file and line.
     pub(crate) fn load(&self) -> Result<LoadedSpec, Failure> {
         let loaded = spec::load(&self.text);
-        let validated = loaded.and_then(|loaded| elb::examine(&loaded).map(|()| loaded));
+        let validated = loaded.and_then(|loaded| elb::check_conflicts(&loaded).map(|()| loaded));
         validated.map_err(|diagnostics| self.failure(&diagnostics))
     }
 
     /// Reads the locally available files that `loaded` references, keyed by entry name.
-    pub(crate) fn contents(&self, loaded: &LoadedSpec) -> Result<HashMap<String, String>, Failure> {
-        beside::contents(&self.directory, loaded)
+    pub(crate) fn read_referenced_files(&self, loaded: &LoadedSpec) -> Result<HashMap<String, String>, Failure> {
+        referenced_files::read_all(&self.directory, loaded)
     }
 
     /// Inlines the referenced files into `loaded` and converts its address lists, as an agent would, for use without a
     /// fleet.
-    pub(crate) fn fill(&self, loaded: &mut LoadedSpec) -> Result<(), Failure> {
-        for (name, content) in self.contents(loaded)? {
+    pub(crate) fn inline_files(&self, loaded: &mut LoadedSpec) -> Result<(), Failure> {
+        for (name, content) in self.read_referenced_files(loaded)? {
             let content = spec::SpecFile::Text(content.into());
             loaded.spec.files.insert(name, content);
         }
@@ -162,7 +162,7 @@ impl SpecFile {
                 continue;
             };
             let list = NetworkList::convert(text).map_err(|problems| {
-                let diagnostic = Finding::new(format!("files.{name}"), problems);
+                let diagnostic = Diagnostic::new(format!("files.{name}"), problems);
                 self.failure(&loaded.locate(diagnostic).into())
             })?;
             converted.extend(list.map(|list| (name.to_owned(), spec::SpecFile::Text(list.into()))));
@@ -172,34 +172,34 @@ impl SpecFile {
     }
 
     /// Formats `diagnostics` as one error, each with its file and line.
-    pub(crate) fn failure(&self, diagnostics: &Findings) -> Failure {
+    pub(crate) fn failure(&self, diagnostics: &Diagnostics) -> Failure {
         let lines: Vec<_> = diagnostics
             .0
             .iter()
-            .map(|diagnostic| self.told(diagnostic))
+            .map(|diagnostic| self.format_diagnostic(diagnostic))
             .collect();
         Failure::invalid(lines.join("\n"))
     }
 
     /// Converts the error of an RPC that carried this spec, adding file names to its diagnostics.
-    pub(crate) fn refused(&self, status: &Status) -> Failure {
-        let diagnostics = findings(status);
+    pub(crate) fn rpc_failure(&self, status: &Status) -> Failure {
+        let diagnostics = diagnostics(status);
         if status.code() == Code::InvalidArgument && !diagnostics.is_empty() {
-            return self.failure(&Findings(diagnostics));
+            return self.failure(&Diagnostics(diagnostics));
         }
         Failure::from(status)
     }
 
     /// Formats `diagnostic` with its file and line.
-    pub(crate) fn told(&self, diagnostic: &Finding) -> String {
+    pub(crate) fn format_diagnostic(&self, diagnostic: &Diagnostic) -> String {
         if self.parts.is_empty() {
-            let message = Findings::from(diagnostic.clone()).with_file(&self.name);
-            return format!("{message}{}", self.lines_at(diagnostic));
+            let message = Diagnostics::from(diagnostic.clone()).with_file(&self.name);
+            return format!("{message}{}", self.excerpt(diagnostic));
         }
-        let location = (diagnostic.path == WHOLE)
+        let location = (diagnostic.path == HAPROXY_CFG_FIELD)
             .then(|| diagnostic.message.strip_prefix("line ")?.split_once(": "))
             .flatten()
-            .and_then(|(line, message)| Some((self.place(line.parse().ok()?)?, message)));
+            .and_then(|(line, message)| Some((self.source_location(line.parse().ok()?)?, message)));
         match location {
             Some(((name, line), message)) => format!("{name}:{line}: {message}"),
             None => format!("{}: {}", self.name, diagnostic.message),
@@ -207,7 +207,7 @@ impl SpecFile {
     }
 
     /// For a syntax error, quotes the offending line and the line before it, which often holds the cause.
-    fn lines_at(&self, diagnostic: &Finding) -> String {
+    fn excerpt(&self, diagnostic: &Diagnostic) -> String {
         let (true, Some(line), Some(_)) = (diagnostic.path.is_empty(), diagnostic.line, diagnostic.column)
         else {
             return String::new();
@@ -216,14 +216,14 @@ impl SpecFile {
         let numbered = self.text.lines().zip(1_usize..);
         let context = numbered.filter(|(_, number)| (line.saturating_sub(1)..=line).contains(number));
         let quoted = context.map(|(text, number)| {
-            let text: String = text.chars().take(MOST_SHOWN).collect();
+            let text: String = text.chars().take(MAX_EXCERPT_CHARS).collect();
             format!("\n{number:>6}  {text}")
         });
         quoted.collect()
     }
 
     /// Maps a line of the joined haproxy.cfg to a file name and a line in that file. Line numbers start at 1.
-    fn place(&self, line: usize) -> Option<(&str, usize)> {
+    fn source_location(&self, line: usize) -> Option<(&str, usize)> {
         let mut offset = 0;
         for part in &self.parts {
             let lines = part.text.lines().count();
@@ -236,7 +236,7 @@ impl SpecFile {
     }
 }
 
-impl Part {
+impl ConfigPart {
     fn read(path: &Path) -> Result<Self, Failure> {
         let name = match path == Path::new("-") {
             true => "standard input".to_owned(),
@@ -244,7 +244,7 @@ impl Part {
         };
         // Allow for UTF-16, which doubles the size.
         let bytes = super::commands::read_bytes(path, 2 * MAX_SPEC_BYTES)?;
-        let text = text::decoded(bytes)
+        let text = encoding::decode(bytes)
             .map_err(|error| Failure::invalid(format_args!("{name}{error}")))?;
         Ok(Self { name, text })
     }
@@ -252,7 +252,7 @@ impl Part {
 
 /// Expands a directory to the files that HAProxy would load from it (Management Guide, section 3, `-f`). Other paths
 /// are returned unchanged.
-fn files(path: &Path) -> Result<Vec<PathBuf>, Failure> {
+fn expand_path(path: &Path) -> Result<Vec<PathBuf>, Failure> {
     if !path.is_dir() {
         return Ok(vec![path.to_owned()]);
     }
@@ -286,7 +286,7 @@ fn is_haproxy_cfg(path: &Path, text: &str) -> bool {
         return false;
     };
     let is_mapping = word.ends_with(':') || word.starts_with('{') || word == "---";
-    begins_section(word) || (path.extension().is_some_and(|extension| extension == "cfg") && !is_mapping)
+    is_section_keyword(word) || (path.extension().is_some_and(|extension| extension == "cfg") && !is_mapping)
 }
 
 #[cfg(test)]

@@ -1,6 +1,6 @@
 use super::*;
 
-fn written(files: &[(&str, &str)]) -> (tempfile::TempDir, Vec<PathBuf>) {
+fn write_files(files: &[(&str, &str)]) -> (tempfile::TempDir, Vec<PathBuf>) {
     let dir = tempfile::tempdir().unwrap();
     let paths = files.iter().map(|(name, text)| {
         let path = dir.path().join(name);
@@ -11,16 +11,16 @@ fn written(files: &[(&str, &str)]) -> (tempfile::TempDir, Vec<PathBuf>) {
     (dir, paths)
 }
 
-fn told(file: &SpecFile, line: usize) -> String {
-    file.told(&Finding::new(
-        WHOLE,
+fn format_error_at(file: &SpecFile, line: usize) -> String {
+    file.format_diagnostic(&Diagnostic::new(
+        HAPROXY_CFG_FIELD,
         format!("line {line}: unknown keyword"),
     ))
 }
 
 #[test]
 fn haproxy_cfg_errors_map_to_their_source_files() {
-    let (dir, _) = written(&[
+    let (dir, _) = write_files(&[
         ("10-global.cfg", "# ours\nglobal\n  maxconn 9"),
         ("20-web.cfg", "frontend web\n  bnid :80\n"),
         ("web.cfg.old", "nonsense"),
@@ -31,7 +31,7 @@ fn haproxy_cfg_errors_map_to_their_source_files() {
         spec.haproxy_cfg.as_deref(),
         Some("# ours\nglobal\n  maxconn 9\nfrontend web\n  bnid :80\n")
     );
-    let error_at = |line| told(&file, line).replace(&format!("{}/", dir.path().display()), "");
+    let error_at = |line| format_error_at(&file, line).replace(&format!("{}/", dir.path().display()), "");
     assert_eq!(error_at(3), "10-global.cfg:3: unknown keyword");
     assert_eq!(error_at(5), "20-web.cfg:2: unknown keyword");
 }
@@ -39,30 +39,30 @@ fn haproxy_cfg_errors_map_to_their_source_files() {
 #[test]
 fn spec_with_cfg_extension_is_still_a_spec() {
     let text = "# a comment\nglobal: {maxconn: 9}\nversion: 1\n";
-    let (_dir, paths) = written(&[("spec.cfg", text)]);
+    let (_dir, paths) = write_files(&[("spec.cfg", text)]);
     let file = SpecFile::read(&paths).unwrap();
     assert_eq!(file.text, text);
-    let message = file.told(&Finding::new("global", "it is wrong"));
+    let message = file.format_diagnostic(&Diagnostic::new("global", "it is wrong"));
     assert!(message.ends_with("spec.cfg: global: it is wrong"), "{message}");
 }
 
 #[test]
 fn syntax_errors_quote_the_source() {
     let text = "version: 1\nfrontends:\n- binds: [{port: 80}\n  name: a\n";
-    let (_dir, paths) = written(&[("spec.yaml", text)]);
+    let (_dir, paths) = write_files(&[("spec.yaml", text)]);
     let file = SpecFile::read(&paths).unwrap();
     let message = file.load().unwrap_err().to_string();
     assert!(
         message.ends_with("     3  - binds: [{port: 80}\n     4    name: a"),
         "{message}"
     );
-    let message = file.told(&Finding::new("global", "it is wrong"));
+    let message = file.format_diagnostic(&Diagnostic::new("global", "it is wrong"));
     assert!(!message.contains('\n'), "{message}");
 }
 
 #[test]
 fn spec_cannot_be_combined_with_other_files() {
-    let (_dir, paths) = written(&[("a.cfg", "global\n"), ("b.yaml", "version: 1\n")]);
+    let (_dir, paths) = write_files(&[("a.cfg", "global\n"), ("b.yaml", "version: 1\n")]);
     let error = SpecFile::read(&paths).unwrap_err().to_string();
     assert!(
         error.contains("b.yaml is not a haproxy.cfg"),

@@ -1,15 +1,15 @@
 //! Adoption of revisions from peers, each of which either enters the history or becomes a conflict.
 
-use hafleet_model::{Document, DocumentKind, Header, Stamp};
+use hafleet_model::{Document, DocumentKind, Header, RevisionId};
 
-use super::origin::is_another;
-use super::{AdoptError, Documents, Gathered, Outcome};
-use crate::history::{Adoption, History, Judgement, check_ancestry};
-use crate::store::{Change, ConflictReason, StoreError};
+use super::origin::origins_differ;
+use super::{AdoptError, Documents, GatherOutcome, AdoptOutcome};
+use crate::history::{Adoption, History, Classification, check_ancestry};
+use crate::store::{StoreChange, ConflictReason, StoreError};
 use crate::terms::is_far_above;
 
 /// Logs that the history holds a different body under the same revision number.
-fn alarm(kind: DocumentKind, revision_id: Stamp) {
+fn log_divergence(kind: DocumentKind, revision_id: RevisionId) {
     if kind.is_observed() {
         // Two partitioned leaders of the same term both ran discovery. No user write is affected.
         tracing::info!(%kind, stamp = %revision_id, "two bodies have the same revision number; keeping the other body");
@@ -20,11 +20,11 @@ fn alarm(kind: DocumentKind, revision_id: Stamp) {
 
 /// Checks that the header's parent matches the first ancestor, if any was sent, and that only the first revision lacks
 /// a parent.
-fn check_parent(header: &Header, ancestry: &[Stamp]) -> Result<(), AdoptError> {
+fn check_parent(header: &Header, ancestry: &[RevisionId]) -> Result<(), AdoptError> {
     let first = ancestry.first().copied();
     let is_root = header.stamp.revision.sequence == 1;
     if (first.is_some() && header.parent != first) || header.parent.is_none() != is_root {
-        return Err(AdoptError::OtherParent {
+        return Err(AdoptError::ParentMismatch {
             header: header.parent,
             ancestry: first,
         });
@@ -34,28 +34,28 @@ fn check_parent(header: &Header, ancestry: &[Stamp]) -> Result<(), AdoptError> {
 
 impl Documents {
     /// Stores a peer's conflict locally, so that every node can list and restore it.
-    pub fn gather(&self, document: Document) -> Result<Gathered, StoreError> {
-        let (kind, revision_id) = (document.kind(), document.stamp());
-        let history = self.lock_to_change(kind)?;
-        debug_assert!(document.lacking().is_empty(), "{revision_id} is missing attached files");
+    pub fn adopt_conflict(&self, document: Document) -> Result<GatherOutcome, StoreError> {
+        let (kind, revision_id) = (document.kind(), document.revision_id());
+        let history = self.lock_for_update(kind)?;
+        debug_assert!(document.missing_attachments().is_empty(), "{revision_id} is missing attached files");
         if kind.is_observed() || history.contains(revision_id) || self.is_conflict(kind, revision_id) {
-            return Ok(Gathered::Known);
+            return Ok(GatherOutcome::Known);
         }
-        let is_foreign = is_another(self.origin(), document.header().origin);
+        let is_foreign = origins_differ(self.origin(), document.header().origin);
         if !is_foreign && history.head().is_none_or(|head| head < revision_id) {
-            return Ok(Gathered::Ahead);
+            return Ok(GatherOutcome::Ahead);
         }
         let reason = if history.diverges(revision_id) {
             ConflictReason::Divergent
         } else {
             ConflictReason::Fork
         };
-        let change = Change {
+        let change = StoreChange {
             conflict: Some((document, reason)),
-            ..self.change(kind)
+            ..self.empty_change(kind)
         };
         self.commit(kind, &change)?;
-        Ok(Gathered::Kept)
+        Ok(GatherOutcome::Stored)
     }
 
     /// Adopts a revision from a peer.
@@ -65,54 +65,54 @@ impl Documents {
     pub fn adopt(
         &self,
         document: Document,
-        ancestry: &[Stamp],
+        ancestry: &[RevisionId],
         is_final: bool,
-    ) -> Result<Outcome, AdoptError> {
-        if !self.revocation_check.is_over() {
-            return Err(AdoptError::NotVetted);
+    ) -> Result<AdoptOutcome, AdoptError> {
+        if !self.revocation_check.is_finished() {
+            return Err(AdoptError::RevocationCheckPending);
         }
-        let (kind, revision_id) = (document.kind(), document.stamp());
-        if !document.lacking().is_empty() {
-            return Err(AdoptError::NotWhole(revision_id));
+        let (kind, revision_id) = (document.kind(), document.revision_id());
+        if !document.missing_attachments().is_empty() {
+            return Err(AdoptError::MissingTexts(revision_id));
         }
         check_ancestry(revision_id, ancestry)?;
         check_parent(document.header(), ancestry)?;
         let highest_term = self.highest_term()?;
         if is_far_above(revision_id.revision.term, highest_term) {
-            return Err(AdoptError::FarTerm { stamp: revision_id, known: highest_term });
+            return Err(AdoptError::ImplausibleTerm { stamp: revision_id, known: highest_term });
         }
-        let mut history = self.lock_to_change(kind)?;
-        if self.is_of_another_fleet(&history, document.header(), ancestry) {
-            return self.keep_of_another_fleet(document);
+        let mut history = self.lock_for_update(kind)?;
+        if self.is_foreign(&history, document.header(), ancestry) {
+            return self.store_foreign(document);
         }
         let classification = if is_final {
-            history.judge_finally(revision_id, ancestry)
+            history.classify_final(revision_id, ancestry)
         } else {
-            history.judge(revision_id, ancestry)
+            history.classify(revision_id, ancestry)
         };
         match classification {
-            Judgement::Known => Ok(self.fill(document, &history)?),
-            Judgement::NeedsAncestry => Ok(Outcome::NeedsAncestry),
-            Judgement::Older => Ok(Outcome::Superseded),
-            Judgement::Lost => {
-                self.keep_conflict(document, ConflictReason::Fork, Outcome::Superseded)
+            Classification::Known => Ok(self.backfill(document, &history)?),
+            Classification::NeedsAncestry => Ok(AdoptOutcome::NeedsAncestry),
+            Classification::Older => Ok(AdoptOutcome::Superseded),
+            Classification::Lost => {
+                self.store_conflict(document, ConflictReason::Fork, AdoptOutcome::Superseded)
             }
-            Judgement::Divergent => {
-                self.keep_conflict(document, ConflictReason::Divergent, Outcome::Divergent)
+            Classification::Divergent => {
+                self.store_conflict(document, ConflictReason::Divergent, AdoptOutcome::Divergent)
             }
-            Judgement::Adopt(adoption) => self.take_over(&mut history, document, adoption),
+            Classification::Adopt(adoption) => self.apply_adoption(&mut history, document, adoption),
         }
     }
 
-    fn take_over(
+    fn apply_adoption(
         &self,
         history: &mut History,
         document: Document,
         adoption: Adoption,
-    ) -> Result<Outcome, AdoptError> {
+    ) -> Result<AdoptOutcome, AdoptError> {
         let kind = document.kind();
         let mut next = history.clone();
-        next.adopt(document.stamp(), &adoption);
+        next.adopt(document.revision_id(), &adoption);
         let lost: Vec<_> = adoption
             .lost
             .into_iter()
@@ -121,7 +121,7 @@ impl Documents {
                 false => (revision_id, ConflictReason::Fork),
             })
             .collect();
-        let trimmed = next.trim(self.limit(kind));
+        let trimmed = next.trim(self.history_limit_for(kind));
         let conflict_count = match kind.is_observed() {
             true => 0,
             false => lost.len(),
@@ -130,57 +130,57 @@ impl Documents {
             .iter()
             .filter(|(_, reason)| *reason == ConflictReason::Divergent)
         {
-            alarm(kind, *revision_id);
+            log_divergence(kind, *revision_id);
         }
-        let change = Change {
-            emptied: self.emptied(kind, &next, Some(&document)),
+        let change = StoreChange {
+            evicted_bodies: self.bodies_to_evict(kind, &next, Some(&document)),
             put: Some(document.clone()),
             between: adoption.between,
             lost,
             trimmed,
-            ..self.change(kind)
+            ..self.empty_change(kind)
         };
         self.commit(kind, &change)?;
         *history = next;
         self.publish(kind, document);
-        Ok(Outcome::Adopted { lost: conflict_count })
+        Ok(AdoptOutcome::Adopted { lost: conflict_count })
     }
 
     /// Stores the body of a revision that is already in the history, if the body was missing.
-    fn fill(&self, document: Document, history: &History) -> Result<Outcome, StoreError> {
+    fn backfill(&self, document: Document, history: &History) -> Result<AdoptOutcome, StoreError> {
         let kind = document.kind();
-        let is_missing = history.head() != Some(document.stamp())
-            && self.missing(kind)?.contains(&document.stamp());
+        let is_missing = history.head() != Some(document.revision_id())
+            && self.missing(kind)?.contains(&document.revision_id());
         if is_missing {
-            let change = Change {
-                emptied: self.emptied(kind, history, Some(&document)),
+            let change = StoreChange {
+                evicted_bodies: self.bodies_to_evict(kind, history, Some(&document)),
                 put: Some(document),
-                ..self.change(kind)
+                ..self.empty_change(kind)
             };
             self.commit(kind, &change)?;
         }
-        Ok(Outcome::Known)
+        Ok(AdoptOutcome::Known)
     }
 
-    fn keep_conflict(
+    fn store_conflict(
         &self,
         document: Document,
         reason: ConflictReason,
-        outcome: Outcome,
-    ) -> Result<Outcome, AdoptError> {
-        let (kind, revision_id) = (document.kind(), document.stamp());
+        outcome: AdoptOutcome,
+    ) -> Result<AdoptOutcome, AdoptError> {
+        let (kind, revision_id) = (document.kind(), document.revision_id());
         if kind.is_observed() {
             tracing::info!(%kind, stamp = %revision_id, "dropping a revision that lost to a later revision");
         } else if !self.is_conflict(kind, revision_id) {
             match reason {
-                ConflictReason::Divergent => alarm(kind, revision_id),
+                ConflictReason::Divergent => log_divergence(kind, revision_id),
                 ConflictReason::Fork => {
                     tracing::warn!(%kind, stamp = %revision_id, "revision lost to a later revision; keeping it as a conflict");
                 }
             }
-            let change = Change {
+            let change = StoreChange {
                 conflict: Some((document, reason)),
-                ..self.change(kind)
+                ..self.empty_change(kind)
             };
             self.commit(kind, &change)?;
         }

@@ -5,8 +5,8 @@
 
 mod adoption;
 mod origin;
-mod room;
-mod shelf;
+mod retention;
+mod cache;
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -14,30 +14,30 @@ use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
 use hafleet_model::{
-    Digest, Document, DocumentKind, Header, NodeId, Origin, Revision, Stamp, Term, Texts,
+    Digest, Document, DocumentKind, Header, NodeId, FleetId, Revision, RevisionId, Term, Attachments,
 };
 use parking_lot::{Mutex, MutexGuard};
 use tokio::sync::{Notify, watch};
 
 use crate::clock::Clock;
 use crate::config::HISTORY_BYTES;
-use crate::hanging;
+use crate::hung_disk;
 use crate::history::{Adoption, AncestryError, History};
 use crate::revocation_check::StartupRevocationCheck;
 use crate::storage::Storage;
-use crate::store::{Change, Conflict, StoreError};
+use crate::store::{StoreChange, Conflict, StoreError};
 use crate::terms::is_far_above;
 
-pub(crate) use origin::is_another;
+pub(crate) use origin::origins_differ;
 
-use shelf::{Lost, Shelf, read_document};
+use cache::{ConflictSet, DocumentCache, read_document};
 
 /// The history limit for observed documents (endpoints), whose bodies may be large and change often.
 const OBSERVED_HISTORY_LIMIT: usize = 50;
 
 /// The result of adopting a revision from a peer.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Outcome {
+pub enum AdoptOutcome {
     /// The revision is now the newest in the history.
     Adopted {
         /// The number of local revisions that became conflicts. Always 0 for observed documents, whose losing revisions
@@ -64,25 +64,25 @@ pub enum AdoptError {
     Ancestry(#[from] AncestryError),
     /// The header and the ancestry name different parents.
     #[error("the header's parent is {header:?}, but the ancestry starts with {ancestry:?}")]
-    OtherParent {
-        header: Option<Stamp>,
-        ancestry: Option<Stamp>,
+    ParentMismatch {
+        header: Option<RevisionId>,
+        ancestry: Option<RevisionId>,
     },
     /// This node has just started and does not have the revocation lists yet.
     #[error(
         "this node is starting and accepts no documents until it has the list of revoked certificates"
     )]
-    NotVetted,
+    RevocationCheckPending,
     /// The revision's term is implausibly high.
     #[error(
         "{stamp} has an implausibly high term; the highest term known to this node is {known}"
     )]
-    FarTerm {
-        stamp: Stamp,
+    ImplausibleTerm {
+        stamp: RevisionId,
         known: Term,
     },
     #[error("{0} is incomplete: attached files are missing")]
-    NotWhole(Stamp),
+    MissingTexts(RevisionId),
     #[error(transparent)]
     Store(#[from] StoreError),
 }
@@ -95,21 +95,21 @@ pub struct Documents {
     history_limit: usize,
     history_bytes: usize,
     /// Held from making a promise until the operation that depends on it has finished.
-    promise: Mutex<()>,
-    shelves: [Shelf; DocumentKind::ALL.len()],
+    promise_lock: Mutex<()>,
+    caches: [DocumentCache; DocumentKind::ALL.len()],
     /// Notified whenever a newest revision changes.
     changed: Arc<Notify>,
-    trouble: Trouble,
+    disk_health: DiskHealth,
     revocation_check: StartupRevocationCheck,
     /// See [`Documents::origin`].
-    origin: Mutex<Option<Origin>>,
+    origin: Mutex<Option<FleetId>>,
 }
 
 /// The result of adopting a conflict from a peer.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Gathered {
+pub enum GatherOutcome {
     /// The revision is now a conflict on this node too.
-    Kept,
+    Stored,
     /// The revision was already a conflict or in the history.
     Known,
     /// The revision is ahead of the local history, so it cannot be classified yet.
@@ -125,7 +125,7 @@ impl Documents {
         changed: Arc<Notify>,
     ) -> Result<Self, StoreError> {
         let [spec, endpoints, overrides, secrets, blocks] =
-            DocumentKind::ALL.map(|kind| Shelf::load(&*store, kind));
+            DocumentKind::ALL.map(|kind| DocumentCache::load(&*store, kind));
         let caches = [spec?, endpoints?, overrides?, secrets?, blocks?];
         Ok(Self {
             origin: Mutex::new(store.origin()?),
@@ -133,10 +133,10 @@ impl Documents {
             clock,
             history_limit,
             history_bytes: HISTORY_BYTES,
-            promise: Mutex::default(),
-            shelves: caches,
+            promise_lock: Mutex::default(),
+            caches,
             changed,
-            trouble: Trouble::default(),
+            disk_health: DiskHealth::default(),
             revocation_check: StartupRevocationCheck::default(),
         })
     }
@@ -148,31 +148,31 @@ impl Documents {
 
     /// Subscribes to the newest revision of a document.
     pub fn watch(&self, kind: DocumentKind) -> watch::Receiver<Option<Arc<Document>>> {
-        self.shelf(kind).newest.subscribe()
+        self.cache(kind).newest.subscribe()
     }
 
     pub fn newest(&self, kind: DocumentKind) -> Option<Arc<Document>> {
-        self.shelf(kind).newest.borrow().clone()
+        self.cache(kind).newest.borrow().clone()
     }
 
     /// Returns the ID of each document's newest revision.
-    pub fn heads(&self) -> Vec<(DocumentKind, Stamp)> {
-        let newest = |kind| self.newest(kind).map(|document| (kind, document.stamp()));
+    pub fn heads(&self) -> Vec<(DocumentKind, RevisionId)> {
+        let newest = |kind| self.newest(kind).map(|document| (kind, document.revision_id()));
         DocumentKind::ALL.into_iter().filter_map(newest).collect()
     }
 
     /// Adds the locally available attached files to `document`. Files of the newest revision are shared rather than
     /// copied.
-    pub fn complete(&self, document: Document) -> Result<Document, StoreError> {
-        if document.lacking().is_empty() {
+    pub fn attach_texts(&self, document: Document) -> Result<Document, StoreError> {
+        if document.missing_attachments().is_empty() {
             return Ok(document);
         }
         let newest = self.newest(document.kind());
         let document = match &newest {
-            Some(newest) => document.with(newest.texts()),
+            Some(newest) => document.with_attachments(newest.attachments()),
             None => document,
         };
-        shelf::complete(&*self.store, document)
+        cache::attach_stored_texts(&*self.store, document)
     }
 
     /// Returns the content of a spec's attached file, by its digest.
@@ -180,11 +180,11 @@ impl Documents {
         let newest = self.newest(DocumentKind::Spec);
         if let Some(text) = newest
             .as_ref()
-            .and_then(|newest| newest.texts().get(digest))
+            .and_then(|newest| newest.attachments().get(digest))
         {
             return Ok(Some(Arc::clone(text)));
         }
-        let mut texts = Texts::default();
+        let mut texts = Attachments::default();
         if let Some(text) = self.store.text(digest)? {
             texts.add(text);
         }
@@ -192,7 +192,7 @@ impl Documents {
     }
 
     /// Returns the ancestors of a revision in the history, newest first.
-    pub fn ancestry(&self, kind: DocumentKind, revision_id: Stamp) -> Vec<Stamp> {
+    pub fn ancestry(&self, kind: DocumentKind, revision_id: RevisionId) -> Vec<RevisionId> {
         self.lock(kind).ancestry(revision_id)
     }
 
@@ -220,14 +220,14 @@ impl Documents {
     }
 
     /// Returns the revision with this exact ID, from either the history or the conflicts.
-    pub fn stamped(
+    pub fn revision_by_id(
         &self,
         kind: DocumentKind,
-        revision_id: Stamp,
+        revision_id: RevisionId,
     ) -> Result<Option<Document>, StoreError> {
         if let Some(document) = self
             .revision(kind, revision_id.revision)?
-            .filter(|document| document.stamp() == revision_id)
+            .filter(|document| document.revision_id() == revision_id)
         {
             return Ok(Some(document));
         }
@@ -240,25 +240,25 @@ impl Documents {
 
     /// Returns the conflicts, lowest revision first.
     pub fn conflicts(&self, kind: DocumentKind) -> Arc<[Conflict]> {
-        Arc::clone(&self.shelf(kind).lost.borrow().conflicts)
+        Arc::clone(&self.cache(kind).conflicts.borrow().conflicts)
     }
 
     /// Returns a digest of the conflict IDs for each document that has conflicts.
-    pub fn lost(&self) -> BTreeMap<DocumentKind, Digest> {
-        let digest = |kind| Some((kind, self.shelf(kind).lost.borrow().digest?));
+    pub fn conflict_digests(&self) -> BTreeMap<DocumentKind, Digest> {
+        let digest = |kind| Some((kind, self.cache(kind).conflicts.borrow().digest?));
         DocumentKind::ALL.into_iter().filter_map(digest).collect()
     }
 
-    pub fn is_in_history(&self, kind: DocumentKind, revision_id: Stamp) -> bool {
+    pub fn is_in_history(&self, kind: DocumentKind, revision_id: RevisionId) -> bool {
         self.lock(kind).contains(revision_id)
     }
 
     /// Returns whether the revision is in the history or is a conflict.
-    pub fn is_known(&self, kind: DocumentKind, revision_id: Stamp) -> bool {
+    pub fn is_known(&self, kind: DocumentKind, revision_id: RevisionId) -> bool {
         self.lock(kind).contains(revision_id) || self.is_conflict(kind, revision_id)
     }
 
-    pub fn is_conflict(&self, kind: DocumentKind, revision_id: Stamp) -> bool {
+    pub fn is_conflict(&self, kind: DocumentKind, revision_id: RevisionId) -> bool {
         let conflicts = self.conflicts(kind);
         conflicts
             .iter()
@@ -272,7 +272,7 @@ impl Documents {
         should_erase: fn(&str) -> bool,
     ) -> Result<usize, StoreError> {
         // The lock keeps revisions from being added or removed during the erasure.
-        let history = self.lock_to_change(kind)?;
+        let history = self.lock_for_update(kind)?;
         let Some(newest) = history.head() else {
             return Ok(0);
         };
@@ -280,8 +280,8 @@ impl Documents {
     }
 
     /// Returns the revisions in the history whose bodies have yet to be fetched.
-    pub fn missing(&self, kind: DocumentKind) -> Result<Vec<Stamp>, StoreError> {
-        let mut missing = self.shelf(kind).missing.lock();
+    pub fn missing(&self, kind: DocumentKind) -> Result<Vec<RevisionId>, StoreError> {
+        let mut missing = self.cache(kind).missing.lock();
         if let Some(missing) = &*missing {
             return Ok(missing.clone());
         }
@@ -299,13 +299,13 @@ impl Documents {
     ///
     /// # Errors
     /// Fails if the promise cannot be persisted.
-    pub fn promised<T>(
+    pub fn with_promise<T>(
         &self,
         (leader, term): (&NodeId, Term),
         action: impl FnOnce() -> T,
     ) -> Result<Result<T, Term>, StoreError> {
         // The lock guards no data, so it remains usable after a panic.
-        let _guard = self.promise.lock();
+        let _guard = self.promise_lock.lock();
         let highest = self.store.promise(term, leader)?;
         Ok(if highest > term {
             Err(highest)
@@ -318,25 +318,25 @@ impl Documents {
     pub fn append<E: From<StoreError>>(
         &self,
         kind: DocumentKind,
-        build: impl FnOnce(Option<Stamp>) -> Result<Document, E>,
+        build: impl FnOnce(Option<RevisionId>) -> Result<Document, E>,
     ) -> Result<Arc<Document>, E> {
-        let mut history = self.lock_to_change(kind)?;
+        let mut history = self.lock_for_update(kind)?;
         let document = build(history.head())?;
         let mut next = history.clone();
-        next.adopt(document.stamp(), &Adoption::default());
-        let trimmed = next.trim(self.limit(kind));
-        let change = Change {
-            emptied: self.emptied(kind, &next, Some(&document)),
+        next.adopt(document.revision_id(), &Adoption::default());
+        let trimmed = next.trim(self.history_limit_for(kind));
+        let change = StoreChange {
+            evicted_bodies: self.bodies_to_evict(kind, &next, Some(&document)),
             put: Some(document.clone()),
             trimmed,
-            ..self.change(kind)
+            ..self.empty_change(kind)
         };
         self.commit(kind, &change)?;
         *history = next;
         Ok(self.publish(kind, document))
     }
 
-    fn limit(&self, kind: DocumentKind) -> usize {
+    fn history_limit_for(&self, kind: DocumentKind) -> usize {
         match kind.is_observed() {
             true => self.history_limit.min(OBSERVED_HISTORY_LIMIT),
             false => self.history_limit,
@@ -344,44 +344,44 @@ impl Documents {
     }
 
     /// Returns the reason why documents cannot be persisted, or `None` if the last write succeeded or was long ago.
-    pub fn trouble(&self) -> Option<String> {
-        self.trouble.recent(self.clock.now())
+    pub fn storage_error(&self) -> Option<String> {
+        self.disk_health.current_error(self.clock.now())
     }
 
     /// Returns a change that only sets the timestamp and conflict limit. Observed documents retain no conflicts.
-    fn change(&self, kind: DocumentKind) -> Change {
+    fn empty_change(&self, kind: DocumentKind) -> StoreChange {
         let conflict_limit = match kind.is_observed() {
             true => 0,
             false => self.history_limit,
         };
-        Change {
+        StoreChange {
             now_ms: self.clock.now_ms(),
             conflict_limit: Some(conflict_limit),
-            ..Change::default()
+            ..StoreChange::default()
         }
     }
 
     /// Persists `change` and refreshes the cached conflicts.
-    fn commit(&self, kind: DocumentKind, change: &Change) -> Result<(), StoreError> {
+    fn commit(&self, kind: DocumentKind, change: &StoreChange) -> Result<(), StoreError> {
         // A large change gets extra time before the disk is considered unresponsive.
-        let started_at = self.clock.now() + time_of(change);
-        self.trouble.begin(started_at);
-        let result = self.store.change(kind, change);
-        self.trouble.note(&result, started_at, self.clock.now());
-        let cache = self.shelf(kind);
+        let started_at = self.clock.now() + write_allowance(change);
+        self.disk_health.write_started(started_at);
+        let result = self.store.apply(kind, change);
+        self.disk_health.write_finished(&result, started_at, self.clock.now());
+        let cache = self.cache(kind);
         if result.is_err() {
-            cache.is_doubtful.store(true, Ordering::Relaxed);
+            cache.needs_reload.store(true, Ordering::Relaxed);
         }
-        cache.note_missing(result.is_ok().then_some(change));
+        cache.update_missing(result.is_ok().then_some(change));
         result?;
-        self.note_lengths(kind, change);
+        self.update_sizes(kind, change);
         let adds_conflicts = !change.lost.is_empty() || change.conflict.is_some();
-        if !adds_conflicts && cache.lost.borrow().conflicts.is_empty() {
+        if !adds_conflicts && cache.conflicts.borrow().conflicts.is_empty() {
             return Ok(());
         }
-        match self.conflicts_in_room(kind) {
+        match self.prune_conflicts(kind) {
             Ok(conflicts) => {
-                cache.lost.send_replace(Lost::of(conflicts));
+                cache.conflicts.send_replace(ConflictSet::new(conflicts));
                 self.changed.notify_one();
             }
             // The change is durable. The cached conflicts remain stale until the next change.
@@ -391,24 +391,24 @@ impl Documents {
     }
 
     /// Drops the lowest conflicts that exceed the size limit, and returns the rest.
-    fn conflicts_in_room(&self, kind: DocumentKind) -> Result<Vec<Conflict>, StoreError> {
+    fn prune_conflicts(&self, kind: DocumentKind) -> Result<Vec<Conflict>, StoreError> {
         let mut conflicts = self.store.conflicts(kind)?;
-        let dropped = self.too_many(kind, &conflicts);
+        let dropped = self.conflicts_to_evict(kind, &conflicts);
         if !dropped.is_empty() {
             conflicts.retain(|conflict| !dropped.contains(&conflict.header.stamp));
-            let change = Change {
-                dropped,
-                ..self.change(kind)
+            let change = StoreChange {
+                evicted_conflicts: dropped,
+                ..self.empty_change(kind)
             };
-            self.store.change(kind, &change)?;
-            self.note_lengths(kind, &change);
+            self.store.apply(kind, &change)?;
+            self.update_sizes(kind, &change);
         }
         Ok(conflicts)
     }
 
     fn publish(&self, kind: DocumentKind, document: Document) -> Arc<Document> {
         let document = Arc::new(document);
-        self.shelf(kind)
+        self.cache(kind)
             .newest
             .send_replace(Some(Arc::clone(&document)));
         self.changed.notify_one();
@@ -417,11 +417,11 @@ impl Documents {
 
     fn read(&self, header: Option<Header>) -> Result<Option<Document>, StoreError> {
         let document = header.map_or(Ok(None), |header| read_document(&*self.store, header))?;
-        document.map(|document| self.complete(document)).transpose()
+        document.map(|document| self.attach_texts(document)).transpose()
     }
 
-    fn shelf(&self, kind: DocumentKind) -> &Shelf {
-        let [spec, endpoints, overrides, secrets, blocks] = &self.shelves;
+    fn cache(&self, kind: DocumentKind) -> &DocumentCache {
+        let [spec, endpoints, overrides, secrets, blocks] = &self.caches;
         match kind {
             DocumentKind::Spec => spec,
             DocumentKind::Endpoints => endpoints,
@@ -432,7 +432,7 @@ impl Documents {
     }
 
     fn lock(&self, kind: DocumentKind) -> MutexGuard<'_, History> {
-        let cache = self.shelf(kind);
+        let cache = self.cache(kind);
         debug_assert_eq!(cache.kind, kind);
         // The history is only replaced as a whole, after the store has it, so it remains valid after a panic.
         cache.history.lock()
@@ -442,16 +442,16 @@ impl Documents {
     ///
     /// A write that reported failure may still have reached the disk. In that case the cache is reloaded first, so that
     /// it matches the state after a restart.
-    fn lock_to_change(&self, kind: DocumentKind) -> Result<MutexGuard<'_, History>, StoreError> {
+    fn lock_for_update(&self, kind: DocumentKind) -> Result<MutexGuard<'_, History>, StoreError> {
         let mut history = self.lock(kind);
-        let cache = self.shelf(kind);
-        if cache.is_doubtful.load(Ordering::Relaxed) {
-            let reloaded = Shelf::load(&*self.store, kind)?;
+        let cache = self.cache(kind);
+        if cache.needs_reload.load(Ordering::Relaxed) {
+            let reloaded = DocumentCache::load(&*self.store, kind)?;
             *history = reloaded.history.into_inner();
             cache.newest.send_replace(reloaded.newest.borrow().clone());
-            cache.lost.send_replace(reloaded.lost.borrow().clone());
-            *cache.lengths.lock() = reloaded.lengths.into_inner();
-            cache.is_doubtful.store(false, Ordering::Relaxed);
+            cache.conflicts.send_replace(reloaded.conflicts.borrow().clone());
+            *cache.sizes.lock() = reloaded.sizes.into_inner();
+            cache.needs_reload.store(false, Ordering::Relaxed);
             self.changed.notify_one();
         }
         Ok(history)
@@ -478,57 +478,57 @@ impl Documents {
 }
 
 /// How long a write error is reported if no further write is attempted. Longer than the maximum repair backoff.
-const LASTS: Duration = Duration::from_secs(60);
+const STORAGE_ERROR_TTL: Duration = Duration::from_secs(60);
 
 /// The duration of a single write after which the disk is considered unresponsive.
-const HANGS: Duration = Duration::from_secs(3);
+const DISK_HANG_THRESHOLD: Duration = Duration::from_secs(3);
 
 /// The lowest write throughput expected of a healthy disk.
-const BYTES_PER_SECOND: usize = 16 * 1024 * 1024;
+const MIN_DISK_BYTES_PER_SECOND: usize = 16 * 1024 * 1024;
 
 /// Returns the extra time allowed for writing the attached files in `change`, which may be many megabytes.
-fn time_of(change: &Change) -> Duration {
+fn write_allowance(change: &StoreChange) -> Duration {
     let put = change.put.iter();
-    let bytes: usize = put.map(|document| document.texts().bytes()).sum();
-    Duration::from_secs(u64::try_from(bytes / BYTES_PER_SECOND).unwrap_or_default())
+    let bytes: usize = put.map(|document| document.attachments().total_bytes()).sum();
+    Duration::from_secs(u64::try_from(bytes / MIN_DISK_BYTES_PER_SECOND).unwrap_or_default())
 }
 
 /// Tracks failed and unresponsive document writes.
 #[derive(Debug, Default)]
-struct Trouble {
+struct DiskHealth {
     /// The time and message of the last write's error, if it failed.
-    last: Mutex<Option<(Instant, String)>>,
+    last_error: Mutex<Option<(Instant, String)>>,
     /// The start time of each write in progress.
-    waiting: Mutex<Vec<Instant>>,
+    in_flight: Mutex<Vec<Instant>>,
 }
 
-impl Trouble {
-    fn begin(&self, now: Instant) {
-        let mut in_flight = self.waiting.lock();
+impl DiskHealth {
+    fn write_started(&self, now: Instant) {
+        let mut in_flight = self.in_flight.lock();
         in_flight.push(now);
     }
 
     /// Records the result of the write that started at `started_at`.
-    fn note(&self, result: &Result<(), StoreError>, started_at: Instant, now: Instant) {
-        let mut in_flight = self.waiting.lock();
+    fn write_finished(&self, result: &Result<(), StoreError>, started_at: Instant, now: Instant) {
+        let mut in_flight = self.in_flight.lock();
         if let Some(index) = in_flight.iter().position(|since| *since == started_at) {
             in_flight.remove(index);
         }
         drop(in_flight);
         let failure = result.as_ref().err();
-        *self.last.lock() = failure.map(|error| (now, error.to_string()));
+        *self.last_error.lock() = failure.map(|error| (now, error.to_string()));
     }
 
     /// Returns the reason why writes currently fail, if any.
-    fn recent(&self, now: Instant) -> Option<String> {
-        let in_flight = self.waiting.lock();
+    fn current_error(&self, now: Instant) -> Option<String> {
+        let in_flight = self.in_flight.lock();
         let mut in_flight = in_flight.iter();
-        if in_flight.any(|since| now.saturating_duration_since(*since) > HANGS) {
-            return Some(hanging::REASON.to_owned());
+        if in_flight.any(|since| now.saturating_duration_since(*since) > DISK_HANG_THRESHOLD) {
+            return Some(hung_disk::REASON.to_owned());
         }
-        let last_error = self.last.lock();
+        let last_error = self.last_error.lock();
         let (failed_at, reason) = last_error.as_ref()?;
-        (now.saturating_duration_since(*failed_at) < LASTS).then(|| reason.clone())
+        (now.saturating_duration_since(*failed_at) < STORAGE_ERROR_TTL).then(|| reason.clone())
     }
 }
 

@@ -1,25 +1,25 @@
 //! Tracks the fleet identity of the local documents. A foreign revision never enters a history; it is kept as a
 //! conflict.
 
-use hafleet_model::{Document, DocumentKind, Header, Origin, Stamp};
+use hafleet_model::{Document, DocumentKind, Header, FleetId, RevisionId};
 
-use super::{AdoptError, Documents, Outcome};
+use super::{AdoptError, Documents, AdoptOutcome};
 use crate::history::History;
-use crate::store::{Change, ConflictReason, StoreError};
+use crate::store::{StoreChange, ConflictReason, StoreError};
 
 /// Returns whether both identities are known and differ.
-pub(crate) fn is_another(left: Option<Origin>, right: Option<Origin>) -> bool {
+pub(crate) fn origins_differ(left: Option<FleetId>, right: Option<FleetId>) -> bool {
     left.zip(right).is_some_and(|(left, right)| left != right)
 }
 
 impl Documents {
     /// Returns the fleet identity, once a quorum is known to have stored it.
-    pub fn origin(&self) -> Option<Origin> {
+    pub fn origin(&self) -> Option<FleetId> {
         *self.origin.lock()
     }
 
     /// Returns the identity to put in new revisions: the committed identity, or else the one in the newest spec.
-    pub fn named_origin(&self) -> Option<Origin> {
+    pub fn effective_origin(&self) -> Option<FleetId> {
         let spec = self.newest(DocumentKind::Spec);
         self.origin().or_else(|| spec?.header().origin)
     }
@@ -28,7 +28,7 @@ impl Documents {
     ///
     /// # Errors
     /// Fails if the store cannot be written, in which case the identity is unchanged.
-    pub fn set_origin(&self, origin: Option<Origin>) -> Result<(), StoreError> {
+    pub fn set_origin(&self, origin: Option<FleetId>) -> Result<(), StoreError> {
         self.store.set_origin(origin)?;
         *self.origin.lock() = origin;
         self.changed.notify_one();
@@ -36,24 +36,24 @@ impl Documents {
     }
 
     /// Returns whether the revision is stored as a conflict from another fleet.
-    pub fn is_of_others(&self, kind: DocumentKind, revision_id: Stamp) -> bool {
-        let local_origin = self.named_origin();
+    pub fn is_foreign_conflict(&self, kind: DocumentKind, revision_id: RevisionId) -> bool {
+        let local_origin = self.effective_origin();
         let conflicts = self.conflicts(kind);
         let mut matching = conflicts
             .iter()
             .filter(|conflict| conflict.header.stamp == revision_id);
-        matching.any(|conflict| is_another(local_origin, conflict.header.origin))
+        matching.any(|conflict| origins_differ(local_origin, conflict.header.origin))
     }
 
     /// Returns whether a revision belongs to another fleet.
     ///
     /// A revision that an older agent wrote or relayed has no identity. It is foreign if its ancestry is complete and
     /// shares nothing with the local history.
-    pub(super) fn is_of_another_fleet(
+    pub(super) fn is_foreign(
         &self,
         history: &History,
         header: &Header,
-        ancestry: &[Stamp],
+        ancestry: &[RevisionId],
     ) -> bool {
         let Some(local_origin) = self.origin() else {
             return false;
@@ -71,35 +71,35 @@ impl Documents {
     }
 
     /// Stores a foreign revision as a conflict.
-    pub(crate) fn keep_of_another_fleet(&self, document: Document) -> Result<Outcome, AdoptError> {
-        let (kind, revision_id) = (document.kind(), document.stamp());
-        let origin = document.header().origin.unwrap_or(Origin::NONE);
+    pub(crate) fn store_foreign(&self, document: Document) -> Result<AdoptOutcome, AdoptError> {
+        let (kind, revision_id) = (document.kind(), document.revision_id());
+        let origin = document.header().origin.unwrap_or(FleetId::NONE);
         if !kind.is_observed() && !self.is_conflict(kind, revision_id) {
             tracing::warn!(%kind, stamp = %revision_id, %origin, "received a revision from another fleet; keeping it as a conflict");
-            let change = Change {
-                conflict: Some((document.of_fleet(origin), ConflictReason::Fork)),
-                ..self.change(kind)
+            let change = StoreChange {
+                conflict: Some((document.with_fleet_id(origin), ConflictReason::Fork)),
+                ..self.empty_change(kind)
             };
             self.commit(kind, &change)?;
         }
-        Ok(Outcome::OtherFleet)
+        Ok(AdoptOutcome::OtherFleet)
     }
 
     /// Turns all local documents into foreign conflicts and adopts the identity `origin`. If it is interrupted, the
     /// next call resumes the work.
-    pub fn leave_for(&self, origin: Option<Origin>) -> Result<(), StoreError> {
-        let old_origin = self.named_origin().unwrap_or(Origin::NONE);
+    pub fn switch_origin(&self, origin: Option<FleetId>) -> Result<(), StoreError> {
+        let old_origin = self.effective_origin().unwrap_or(FleetId::NONE);
         for kind in DocumentKind::ALL {
-            let mut history = self.lock_to_change(kind)?;
-            let lost = history.stamps().iter();
-            let change = Change {
+            let mut history = self.lock_for_update(kind)?;
+            let lost = history.revision_ids().iter();
+            let change = StoreChange {
                 lost: lost.map(|revision_id| (*revision_id, ConflictReason::Fork)).collect(),
-                lost_of: Some(old_origin),
-                ..self.change(kind)
+                lost_origin: Some(old_origin),
+                ..self.empty_change(kind)
             };
             self.commit(kind, &change)?;
             *history = History::default();
-            self.shelf(kind).newest.send_replace(None);
+            self.cache(kind).newest.send_replace(None);
         }
         self.set_origin(origin)
     }

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use hafleet_model::{Digest, Header, Origin, Revision};
+use hafleet_model::{Digest, Header, FleetId, Revision};
 use proptest::prelude::*;
 use tempfile::TempDir;
 
@@ -13,16 +13,16 @@ const KIND: DocumentKind = DocumentKind::Spec;
 
 fn open(directory: &TempDir, limit: usize) -> Documents {
     let store = Store::open(directory.path().join("state.redb")).unwrap();
-    Documents::load(store, Clock::of_machine(), limit, Arc::default()).unwrap()
+    Documents::load(store, Clock::system(), limit, Arc::default()).unwrap()
 }
 
-fn after(parent: Option<Stamp>, term: u64, body: &str) -> Document {
-    after_of(KIND, parent, term, body)
+fn child_of(parent: Option<RevisionId>, term: u64, body: &str) -> Document {
+    child_of_kind(KIND, parent, term, body)
 }
 
-fn after_of(kind: DocumentKind, parent: Option<Stamp>, term: u64, body: &str) -> Document {
+fn child_of_kind(kind: DocumentKind, parent: Option<RevisionId>, term: u64, body: &str) -> Document {
     let sequence = parent.map_or(0, |parent| parent.revision.sequence) + 1;
-    let revision_id = Stamp {
+    let revision_id = RevisionId {
         revision: Revision::new(Term(term), sequence),
         digest: Digest::of(body.as_bytes()),
     };
@@ -41,7 +41,7 @@ fn after_of(kind: DocumentKind, parent: Option<Stamp>, term: u64, body: &str) ->
 
 fn append(documents: &Documents, term: u64, body: &str) -> Document {
     let appended = documents.append(KIND, |newest| {
-        Ok::<_, StoreError>(after(newest, term, body))
+        Ok::<_, StoreError>(child_of(newest, term, body))
     });
     (*appended.unwrap()).clone()
 }
@@ -50,7 +50,7 @@ fn bodies(documents: &Documents) -> Vec<String> {
     let history = documents.history(KIND).unwrap();
     let read = |header: Header| {
         documents
-            .stamped(KIND, header.stamp)
+            .revision_by_id(KIND, header.stamp)
             .unwrap()
             .unwrap()
             .body()
@@ -89,7 +89,7 @@ fn history_length_is_bounded() {
         append(&documents, 1, &number.to_string());
     }
     assert_eq!(bodies(&documents), ["9", "8", "7"]);
-    assert!(documents.stamped(KIND, first.stamp()).unwrap().is_none());
+    assert!(documents.revision_by_id(KIND, first.revision_id()).unwrap().is_none());
 }
 
 #[test]
@@ -98,9 +98,9 @@ fn losing_fork_is_kept_with_its_bodies() {
     let documents = open(&directory, 10);
     let common = append(&documents, 1, "common");
     append(&documents, 1, "mine");
-    let remote = after(Some(common.stamp()), 2, "theirs");
-    let outcome = documents.adopt(remote, &[common.stamp()], false).unwrap();
-    assert_eq!(outcome, Outcome::Adopted { lost: 1 });
+    let remote = child_of(Some(common.revision_id()), 2, "theirs");
+    let outcome = documents.adopt(remote, &[common.revision_id()], false).unwrap();
+    assert_eq!(outcome, AdoptOutcome::Adopted { lost: 1 });
     drop(documents);
 
     let documents = open(&directory, 10);
@@ -109,7 +109,7 @@ fn losing_fork_is_kept_with_its_bodies() {
     assert_eq!(conflicts.len(), 1);
     assert_eq!(conflicts[0].reason, ConflictReason::Fork);
     let lost = documents
-        .stamped(KIND, conflicts[0].header.stamp)
+        .revision_by_id(KIND, conflicts[0].header.stamp)
         .unwrap()
         .unwrap();
     assert_eq!(lost.body(), "mine");
@@ -122,21 +122,21 @@ fn losing_fork_of_endpoints_is_dropped() {
     let documents = open(&directory, 10);
     let append = |body: &str| {
         let appended = documents.append(kind, |newest| {
-            Ok::<_, StoreError>(after_of(kind, newest, 1, body))
+            Ok::<_, StoreError>(child_of_kind(kind, newest, 1, body))
         });
-        appended.unwrap().stamp()
+        appended.unwrap().revision_id()
     };
     let (common, local) = (append("common"), append("mine"));
-    let remote = after_of(kind, Some(common), 2, "theirs");
+    let remote = child_of_kind(kind, Some(common), 2, "theirs");
     let outcome = documents.adopt(remote, &[common], false).unwrap();
-    assert_eq!(outcome, Outcome::Adopted { lost: 0 });
+    assert_eq!(outcome, AdoptOutcome::Adopted { lost: 0 });
     assert_eq!(documents.newest(kind).unwrap().body(), "theirs");
-    assert!(documents.conflicts(kind).is_empty() && documents.lost().is_empty());
-    assert!(documents.stamped(kind, local).unwrap().is_none());
+    assert!(documents.conflicts(kind).is_empty() && documents.conflict_digests().is_empty());
+    assert!(documents.revision_by_id(kind, local).unwrap().is_none());
 
     // Neither a conflict retained by an older peer nor a late revision becomes a conflict here.
-    let late = after_of(kind, Some(common), 1, "mine");
-    assert_eq!(documents.gather(late.clone()).unwrap(), Gathered::Known);
+    let late = child_of_kind(kind, Some(common), 1, "mine");
+    assert_eq!(documents.adopt_conflict(late.clone()).unwrap(), GatherOutcome::Known);
     documents.adopt(late, &[common], false).unwrap();
     assert!(documents.conflicts(kind).is_empty());
 }
@@ -146,17 +146,17 @@ fn gap_is_adopted_immediately_and_backfilled_later() {
     let directory = tempfile::tempdir().unwrap();
     let documents = open(&directory, 10);
     let one = append(&documents, 1, "one");
-    let two = after(Some(one.stamp()), 1, "two");
-    let three = after(Some(two.stamp()), 1, "three");
+    let two = child_of(Some(one.revision_id()), 1, "two");
+    let three = child_of(Some(two.revision_id()), 1, "three");
     let adopted = documents
-        .adopt(three, &[two.stamp(), one.stamp()], false)
+        .adopt(three, &[two.revision_id(), one.revision_id()], false)
         .unwrap();
-    assert_eq!(adopted, Outcome::Adopted { lost: 0 });
-    assert_eq!(documents.missing(KIND).unwrap(), [two.stamp()]);
+    assert_eq!(adopted, AdoptOutcome::Adopted { lost: 0 });
+    assert_eq!(documents.missing(KIND).unwrap(), [two.revision_id()]);
     assert_eq!(bodies(&documents), ["three", "one"]);
     assert_eq!(
-        documents.adopt(two, &[one.stamp()], true).unwrap(),
-        Outcome::Known
+        documents.adopt(two, &[one.revision_id()], true).unwrap(),
+        AdoptOutcome::Known
     );
     assert!(documents.missing(KIND).unwrap().is_empty());
     assert_eq!(bodies(&documents), ["three", "two", "one"]);
@@ -167,30 +167,30 @@ fn divergent_bodies_are_both_kept() {
     let directory = tempfile::tempdir().unwrap();
     let documents = open(&directory, 10);
     let local = append(&documents, 1, "ours");
-    let remote = after(None, 1, "theirs");
-    assert!(remote.stamp() < local.stamp());
+    let remote = child_of(None, 1, "theirs");
+    assert!(remote.revision_id() < local.revision_id());
     assert_eq!(
         documents.adopt(remote.clone(), &[], false).unwrap(),
-        Outcome::Divergent
+        AdoptOutcome::Divergent
     );
     assert_eq!(
         documents.adopt(remote.clone(), &[], false).unwrap(),
-        Outcome::Divergent
+        AdoptOutcome::Divergent
     );
     assert_eq!(documents.newest(KIND).unwrap().body(), "ours");
     assert_eq!(documents.conflicts(KIND).len(), 1);
     // The next revision's ancestry selects the winner.
-    let next = after(Some(remote.stamp()), 2, "next");
+    let next = child_of(Some(remote.revision_id()), 2, "next");
     assert_eq!(
-        documents.adopt(next, &[remote.stamp()], false).unwrap(),
-        Outcome::Adopted { lost: 1 }
+        documents.adopt(next, &[remote.revision_id()], false).unwrap(),
+        AdoptOutcome::Adopted { lost: 1 }
     );
     assert_eq!(bodies(&documents), ["next", "theirs"]);
     let conflicts = documents.conflicts(KIND);
     assert_eq!(conflicts.len(), 1);
     assert_eq!(
         documents
-            .stamped(KIND, conflicts[0].header.stamp)
+            .revision_by_id(KIND, conflicts[0].header.stamp)
             .unwrap()
             .unwrap()
             .body(),
@@ -203,15 +203,15 @@ fn greater_digest_wins_a_divergent_revision() {
     let directory = tempfile::tempdir().unwrap();
     let documents = open(&directory, 10);
     let local = append(&documents, 1, "mine");
-    let remote = after(None, 1, "theirs");
+    let remote = child_of(None, 1, "theirs");
     assert_eq!(
-        documents.gather(remote.clone()).unwrap(),
-        Gathered::Ahead,
+        documents.adopt_conflict(remote.clone()).unwrap(),
+        GatherOutcome::Ahead,
         "the revision should become the head, not a conflict"
     );
     assert_eq!(
         documents.adopt(remote, &[], false).unwrap(),
-        Outcome::Adopted { lost: 1 }
+        AdoptOutcome::Adopted { lost: 1 }
     );
     assert_eq!(bodies(&documents), ["theirs"]);
     drop(documents);
@@ -223,7 +223,7 @@ fn greater_digest_wins_a_divergent_revision() {
         .iter()
         .map(|conflict| (conflict.header.stamp, conflict.reason))
         .collect();
-    assert_eq!(stored, [(local.stamp(), ConflictReason::Divergent)]);
+    assert_eq!(stored, [(local.revision_id(), ConflictReason::Divergent)]);
 }
 
 #[test]
@@ -231,54 +231,54 @@ fn peer_conflicts_are_adopted_and_bounded() {
     let directory = tempfile::tempdir().unwrap();
     let documents = open(&directory, 3);
     let lost: Vec<_> = (1..=5)
-        .map(|term| after(None, term, &format!("lost {term}")))
+        .map(|term| child_of(None, term, &format!("lost {term}")))
         .collect();
     assert_eq!(
-        documents.gather(lost[0].clone()).unwrap(),
-        Gathered::Ahead,
+        documents.adopt_conflict(lost[0].clone()).unwrap(),
+        GatherOutcome::Ahead,
         "the history is still empty"
     );
     let local = append(&documents, 5, "mine");
-    assert_eq!(documents.gather(local).unwrap(), Gathered::Known);
-    assert!(documents.lost().is_empty());
+    assert_eq!(documents.adopt_conflict(local).unwrap(), GatherOutcome::Known);
+    assert!(documents.conflict_digests().is_empty());
     for document in &lost {
-        assert_eq!(documents.gather(document.clone()).unwrap(), Gathered::Kept);
-        assert_eq!(documents.gather(document.clone()).unwrap(), Gathered::Known);
+        assert_eq!(documents.adopt_conflict(document.clone()).unwrap(), GatherOutcome::Stored);
+        assert_eq!(documents.adopt_conflict(document.clone()).unwrap(), GatherOutcome::Known);
     }
-    let digest = documents.lost();
+    let digest = documents.conflict_digests();
     drop(documents);
 
     let documents = open(&directory, 3);
-    assert_eq!(documents.lost(), digest);
+    assert_eq!(documents.conflict_digests(), digest);
     let stored: Vec<_> = documents
         .conflicts(KIND)
         .iter()
         .map(|conflict| (conflict.header.stamp, conflict.reason))
         .collect();
     let expected = [
-        (lost[2].stamp(), ConflictReason::Fork),
-        (lost[3].stamp(), ConflictReason::Fork),
-        (lost[4].stamp(), ConflictReason::Divergent),
+        (lost[2].revision_id(), ConflictReason::Fork),
+        (lost[3].revision_id(), ConflictReason::Fork),
+        (lost[4].revision_id(), ConflictReason::Divergent),
     ];
     assert_eq!(stored, expected);
-    let body = documents.stamped(KIND, lost[2].stamp()).unwrap().unwrap();
+    let body = documents.revision_by_id(KIND, lost[2].revision_id()).unwrap().unwrap();
     assert_eq!(body.body(), "lost 3");
-    assert!(documents.stamped(KIND, lost[0].stamp()).unwrap().is_none());
+    assert!(documents.revision_by_id(KIND, lost[0].revision_id()).unwrap().is_none());
 }
 
 #[test]
 fn header_contradicting_its_ancestry_is_rejected() {
     let directory = tempfile::tempdir().unwrap();
     let documents = open(&directory, 10);
-    let one = after(None, 1, "one");
-    let two = after(Some(one.stamp()), 1, "two");
-    let other = after(None, 1, "other");
+    let one = child_of(None, 1, "one");
+    let two = child_of(Some(one.revision_id()), 1, "two");
+    let other = child_of(None, 1, "other");
     assert!(
         documents
-            .adopt(two.clone(), &[other.stamp()], true)
+            .adopt(two.clone(), &[other.revision_id()], true)
             .is_err()
     );
-    assert!(documents.adopt(two, &[one.stamp()], true).is_ok());
+    assert!(documents.adopt(two, &[one.revision_id()], true).is_ok());
 }
 
 #[test]
@@ -301,21 +301,21 @@ proptest! {
     fn no_acknowledged_revision_is_lost(steps in prop::collection::vec((0..2_usize, any::<bool>()), 1..14)) {
         let directories = [tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap()];
         let nodes = [open(&directories[0], 100), open(&directories[1], 100)];
-        let mut acknowledged: [BTreeMap<Stamp, String>; 2] = Default::default();
+        let mut acknowledged: [BTreeMap<RevisionId, String>; 2] = Default::default();
         let mut term = 0;
         for (number, (here, is_write)) in steps.into_iter().enumerate() {
             if is_write {
                 term += 1;
                 let body = format!("{number}");
                 let written = append(&nodes[here], term, &body);
-                acknowledged[here].insert(written.stamp(), body);
+                acknowledged[here].insert(written.revision_id(), body);
             } else if let Some(newest) = nodes[1 - here].newest(KIND) {
-                let ancestry = nodes[1 - here].ancestry(KIND, newest.stamp());
+                let ancestry = nodes[1 - here].ancestry(KIND, newest.revision_id());
                 nodes[here].adopt((*newest).clone(), &ancestry, true).unwrap();
             }
             for (node, acknowledged) in nodes.iter().zip(&acknowledged) {
                 for (stamp, body) in acknowledged {
-                    let held = node.stamped(KIND, *stamp).unwrap();
+                    let held = node.revision_by_id(KIND, *stamp).unwrap();
                     prop_assert_eq!(held.as_ref().map(Document::body), Some(body.as_str()));
                 }
             }
@@ -327,40 +327,40 @@ proptest! {
 fn foreign_revision_becomes_a_conflict_even_if_higher() {
     let directory = tempfile::tempdir().unwrap();
     let documents = open(&directory, 10);
-    let (local_origin, foreign_origin) = (Origin::drawn(3, 0), Origin::drawn(1, 0));
+    let (local_origin, foreign_origin) = (FleetId::generate(3, 0), FleetId::generate(1, 0));
     let common = append(&documents, 1, "the same text in both");
     let local = append(&documents, 1, "ours");
     documents.set_origin(Some(local_origin)).unwrap();
-    let higher = after(Some(common.stamp()), 7, "theirs").of_fleet(foreign_origin);
+    let higher = child_of(Some(common.revision_id()), 7, "theirs").with_fleet_id(foreign_origin);
     for is_final in [false, true] {
-        let outcome = documents.adopt(higher.clone(), &[common.stamp()], is_final);
-        assert_eq!(outcome.unwrap(), Outcome::OtherFleet);
+        let outcome = documents.adopt(higher.clone(), &[common.revision_id()], is_final);
+        assert_eq!(outcome.unwrap(), AdoptOutcome::OtherFleet);
     }
     // An older agent sends no fleet identity, so the ancestry decides.
-    let without_origin = after(None, 8, "from an old agent");
+    let without_origin = child_of(None, 8, "from an old agent");
     let outcome = documents.adopt(without_origin.clone(), &[], false).unwrap();
-    assert_eq!(outcome, Outcome::OtherFleet);
-    assert_eq!(documents.newest(KIND).unwrap().stamp(), local.stamp());
-    assert!(documents.is_of_others(KIND, higher.stamp()));
-    assert!(documents.is_of_others(KIND, without_origin.stamp()));
-    let next = after(Some(local.stamp()), 9, "by an old agent of ours");
-    let adopted = documents.adopt(next, &[local.stamp(), common.stamp()], false);
-    assert_eq!(adopted.unwrap(), Outcome::Adopted { lost: 0 });
+    assert_eq!(outcome, AdoptOutcome::OtherFleet);
+    assert_eq!(documents.newest(KIND).unwrap().revision_id(), local.revision_id());
+    assert!(documents.is_foreign_conflict(KIND, higher.revision_id()));
+    assert!(documents.is_foreign_conflict(KIND, without_origin.revision_id()));
+    let next = child_of(Some(local.revision_id()), 9, "by an old agent of ours");
+    let adopted = documents.adopt(next, &[local.revision_id(), common.revision_id()], false);
+    assert_eq!(adopted.unwrap(), AdoptOutcome::Adopted { lost: 0 });
 }
 
 #[test]
 fn switching_fleets_keeps_old_documents_as_conflicts() {
     let directory = tempfile::tempdir().unwrap();
     let documents = open(&directory, 10);
-    let (new_origin, old_origin) = (Origin::drawn(3, 0), Origin::drawn(1, 0));
+    let (new_origin, old_origin) = (FleetId::generate(3, 0), FleetId::generate(1, 0));
     let standalone = append(&documents, 7, "tried");
     documents.set_origin(Some(old_origin)).unwrap();
-    let first = after(None, 1, "first").of_fleet(new_origin);
+    let first = child_of(None, 1, "first").with_fleet_id(new_origin);
     assert_eq!(
         documents.adopt(first.clone(), &[], true).unwrap(),
-        Outcome::OtherFleet
+        AdoptOutcome::OtherFleet
     );
-    documents.leave_for(Some(new_origin)).unwrap();
+    documents.switch_origin(Some(new_origin)).unwrap();
     assert!(documents.newest(KIND).is_none());
     drop(documents);
 
@@ -368,33 +368,33 @@ fn switching_fleets_keeps_old_documents_as_conflicts() {
     assert_eq!(documents.origin(), Some(new_origin));
     assert_eq!(
         documents.adopt(first.clone(), &[], true).unwrap(),
-        Outcome::Adopted { lost: 0 }
+        AdoptOutcome::Adopted { lost: 0 }
     );
     assert_eq!(bodies(&documents), ["first"]);
     let conflicts = documents.conflicts(KIND);
     assert_eq!(conflicts.len(), 1, "the adopted revision is no longer a conflict");
-    assert_eq!(conflicts[0].header.stamp, standalone.stamp());
+    assert_eq!(conflicts[0].header.stamp, standalone.revision_id());
     assert_eq!(conflicts[0].header.origin, Some(old_origin));
     // Other nodes adopt the conflict although it is higher than their head.
     let other = tempfile::tempdir().unwrap();
     let other = open(&other, 10);
     other.adopt(first, &[], true).unwrap();
     other.set_origin(Some(new_origin)).unwrap();
-    let standalone = documents.stamped(KIND, standalone.stamp()).unwrap().unwrap();
-    assert_eq!(other.gather(standalone).unwrap(), Gathered::Kept);
+    let standalone = documents.revision_by_id(KIND, standalone.revision_id()).unwrap().unwrap();
+    assert_eq!(other.adopt_conflict(standalone).unwrap(), GatherOutcome::Stored);
 }
 
 #[test]
 fn size_limit_evicts_old_bodies_but_never_the_newest() {
     let directory = tempfile::tempdir().unwrap();
-    let documents = open(&directory, 10).keeping(250);
+    let documents = open(&directory, 10).with_history_bytes(250);
     let long_body = |letter: &str| letter.repeat(100);
     let first = append(&documents, 1, &long_body("a"));
     for letter in ["b", "c"] {
         append(&documents, 1, &long_body(letter));
     }
-    let is_stored = |documents: &Documents, revision_id| documents.stamped(KIND, revision_id).unwrap().is_some();
-    assert!(!is_stored(&documents, first.stamp()));
+    let is_stored = |documents: &Documents, revision_id| documents.revision_by_id(KIND, revision_id).unwrap().is_some();
+    assert!(!is_stored(&documents, first.revision_id()));
     assert_eq!(
         documents.history(KIND).unwrap().len(),
         3,
@@ -405,18 +405,18 @@ fn size_limit_evicts_old_bodies_but_never_the_newest() {
         "an evicted body is not fetched again"
     );
     let huge = append(&documents, 1, &"d".repeat(1000));
-    assert!(is_stored(&documents, huge.stamp()));
+    assert!(is_stored(&documents, huge.revision_id()));
     // An unrelated revision turns the whole history into conflicts, of which only the highest keeps its body.
-    let remote = after(None, 2, "theirs");
+    let remote = child_of(None, 2, "theirs");
     documents.adopt(remote, &[], true).unwrap();
     let conflicts = documents.conflicts(KIND);
     let conflict_ids: Vec<_> = conflicts
         .iter()
         .map(|conflict| conflict.header.stamp)
         .collect();
-    assert!(conflict_ids.contains(&huge.stamp()) && is_stored(&documents, huge.stamp()));
+    assert!(conflict_ids.contains(&huge.revision_id()) && is_stored(&documents, huge.revision_id()));
     assert!(conflicts.iter().all(|conflict| {
-        conflict.header.stamp == huge.stamp() || !is_stored(&documents, conflict.header.stamp)
+        conflict.header.stamp == huge.revision_id() || !is_stored(&documents, conflict.header.stamp)
     }));
     drop(documents);
 
@@ -426,8 +426,8 @@ fn size_limit_evicts_old_bodies_but_never_the_newest() {
         append(&documents, 3, &long_body(letter));
     }
     drop(documents);
-    let documents = open(&directory, 10).keeping(250);
-    documents.make_room().unwrap();
+    let documents = open(&directory, 10).with_history_bytes(250);
+    documents.enforce_size_limits().unwrap();
     let history = documents.history(KIND).unwrap();
     let stored = history
         .iter()

@@ -3,12 +3,12 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use hafleet_model::{Digest, Document, DocumentKind, NodeId, Origin, Stamp, Term, Texts};
+use hafleet_model::{Digest, Document, DocumentKind, NodeId, FleetId, RevisionId, Term, Attachments};
 use tonic::Code;
 use tonic::transport::Channel;
 
 use super::wire::{self, WireError};
-use crate::documents::Outcome;
+use crate::documents::AdoptOutcome;
 use crate::limits::MAX_MESSAGE_LEN;
 use crate::proto;
 use crate::proto::peer_client::PeerClient;
@@ -16,7 +16,7 @@ use crate::proto::store_part::Content;
 
 /// An error from an RPC to a peer.
 #[derive(Debug, Clone, thiserror::Error)]
-pub enum AskError {
+pub enum PeerCallError {
     /// The RPC timed out, but the peer may have executed it.
     #[error("no response within {0:?}")]
     TimedOut(Duration),
@@ -32,18 +32,18 @@ pub enum AskError {
     #[error("request failed: {0}")]
     Failed(String),
     #[error("invalid response: {0}")]
-    Nonsense(String),
+    InvalidResponse(String),
 }
 
-impl From<WireError> for AskError {
+impl From<WireError> for PeerCallError {
     fn from(error: WireError) -> Self {
-        Self::Nonsense(error.to_string())
+        Self::InvalidResponse(error.to_string())
     }
 }
 
-impl From<tonic::Status> for AskError {
+impl From<tonic::Status> for PeerCallError {
     fn from(status: tonic::Status) -> Self {
-        match (status.code(), wire::refused_for(&status)) {
+        match (status.code(), wire::later_term_of(&status)) {
             (Code::FailedPrecondition, Some(term)) => Self::LaterTerm(term),
             (Code::NotFound, _) => Self::NotFound,
             (Code::Unavailable, _) => Self::Unavailable(status.message().to_owned()),
@@ -53,17 +53,17 @@ impl From<tonic::Status> for AskError {
 }
 
 /// The lowest transfer rate expected on a slow network or between busy machines.
-const BYTES_PER_SECOND: u32 = 1024 * 1024;
+const MIN_TRANSFER_BYTES_PER_SECOND: u32 = 1024 * 1024;
 
-fn travel_time(bytes: usize) -> Duration {
-    Duration::from_secs(u64::try_from(bytes).unwrap_or(u64::MAX)) / BYTES_PER_SECOND
+fn transfer_time(bytes: usize) -> Duration {
+    Duration::from_secs(u64::try_from(bytes).unwrap_or(u64::MAX)) / MIN_TRANSFER_BYTES_PER_SECOND
 }
 
 /// A client for one peer, with a timeout per RPC.
 #[derive(Debug, Clone)]
-pub(crate) struct Peer {
+pub(crate) struct PeerHandle {
     client: PeerClient<Channel>,
-    deadline: Duration,
+    timeout: Duration,
 }
 
 /// A peer's response to a pushed revision.
@@ -73,24 +73,24 @@ pub enum PushOutcome {
     /// The push must be repeated with a longer ancestry.
     NeedsAncestry,
     /// The peer holds a different history, and keeps the pushed revision as a conflict.
-    Refused,
+    Rejected,
 }
 
-impl From<Outcome> for PushOutcome {
-    fn from(outcome: Outcome) -> Self {
+impl From<AdoptOutcome> for PushOutcome {
+    fn from(outcome: AdoptOutcome) -> Self {
         match outcome {
-            Outcome::Adopted { .. } | Outcome::Known => Self::Stored,
-            Outcome::NeedsAncestry => Self::NeedsAncestry,
-            Outcome::Superseded | Outcome::Divergent | Outcome::OtherFleet => Self::Refused,
+            AdoptOutcome::Adopted { .. } | AdoptOutcome::Known => Self::Stored,
+            AdoptOutcome::NeedsAncestry => Self::NeedsAncestry,
+            AdoptOutcome::Superseded | AdoptOutcome::Divergent | AdoptOutcome::OtherFleet => Self::Rejected,
         }
     }
 }
 
-impl Peer {
+impl PeerHandle {
     pub(crate) fn new(channel: Channel, timeout: Duration) -> Self {
         Self {
             client: peer_client(channel),
-            deadline: timeout,
+            timeout,
         }
     }
 
@@ -98,13 +98,13 @@ impl Peer {
     pub(crate) async fn heads(
         &mut self,
         term: Term,
-    ) -> Result<Vec<(DocumentKind, Stamp)>, AskError> {
+    ) -> Result<Vec<(DocumentKind, RevisionId)>, PeerCallError> {
         let kinds = DocumentKind::ALL.map(|kind| kind.as_str().to_owned());
         let request = proto::HeadsRequest {
             term: term.0,
             kinds: kinds.into(),
         };
-        let reply = within(self.deadline, self.client.heads(request)).await?;
+        let reply = call_with_timeout(self.timeout, self.client.heads(request)).await?;
         let mut heads = Vec::new();
         for head in reply.heads {
             let revision_id = head
@@ -117,13 +117,13 @@ impl Peer {
     }
 
     /// Returns the leader that the peer can reach, which may be the peer itself.
-    pub(crate) async fn leader_heard(&mut self) -> Result<Option<NodeId>, AskError> {
+    pub(crate) async fn reachable_leader(&mut self) -> Result<Option<NodeId>, PeerCallError> {
         let call = self.client.who_leads(proto::WhoLeadsRequest {});
-        let leader = within(self.deadline, call).await?.leader;
+        let leader = call_with_timeout(self.timeout, call).await?.leader;
         if leader.is_empty() {
             return Ok(None);
         }
-        let leader = NodeId::new(leader).map_err(|error| AskError::Nonsense(error.to_string()))?;
+        let leader = NodeId::new(leader).map_err(|error| PeerCallError::InvalidResponse(error.to_string()))?;
         Ok(Some(leader))
     }
 
@@ -131,21 +131,21 @@ impl Peer {
     /// lacks. The timeout grows with the amount of data.
     pub(crate) async fn store(
         &mut self,
-        (term, origin): (Term, Option<Origin>),
+        (term, origin): (Term, Option<FleetId>),
         document: &Document,
-        ancestry: &[Stamp],
-    ) -> Result<PushOutcome, AskError> {
+        ancestry: &[RevisionId],
+    ) -> Result<PushOutcome, PeerCallError> {
         let request = || proto::StoreDocumentRequest {
             term: term.0,
             document: Some(wire::document_message(document)),
             ancestry: wire::ancestry_message(ancestry),
             origin: wire::origin_text(origin),
         };
-        let timeout = self.deadline + travel_time(document.body().len());
-        let mut reply = within(timeout, self.client.store_document(request())).await?;
+        let timeout = self.timeout + transfer_time(document.body().len());
+        let mut reply = call_with_timeout(timeout, self.client.store_document(request())).await?;
         if reply.outcome() == proto::Outcome::NeedsTexts {
             let lacking = wire::digests(&reply.lacking)?.into_iter();
-            let texts = lacking.filter_map(|digest| document.texts().get(digest).cloned());
+            let texts = lacking.filter_map(|digest| document.attachments().get(digest).cloned());
             let texts: Vec<Arc<str>> = texts.collect();
             let bytes = texts.iter().map(|text| text.len()).sum();
             let texts = texts.into_iter();
@@ -156,7 +156,7 @@ impl Peer {
                 content: Some(content),
             });
             let call = self.client.store_whole(tokio_stream::iter(parts));
-            reply = within(timeout + travel_time(bytes), call).await?;
+            reply = call_with_timeout(timeout + transfer_time(bytes), call).await?;
         }
         Ok(match reply.outcome() {
             proto::Outcome::Stored => PushOutcome::Stored,
@@ -164,16 +164,16 @@ impl Peer {
             proto::Outcome::Superseded
             | proto::Outcome::Divergent
             | proto::Outcome::NeedsTexts
-            | proto::Outcome::Unspecified => PushOutcome::Refused,
+            | proto::Outcome::Unspecified => PushOutcome::Rejected,
         })
     }
 
     /// Returns the IDs of the peer's conflicts of `kind`.
-    pub(crate) async fn conflicts(&mut self, kind: DocumentKind) -> Result<Vec<Stamp>, AskError> {
+    pub(crate) async fn conflicts(&mut self, kind: DocumentKind) -> Result<Vec<RevisionId>, PeerCallError> {
         let request = proto::ConflictsRequest {
             kind: kind.as_str().to_owned(),
         };
-        let reply = within(self.deadline, self.client.conflicts(request)).await?;
+        let reply = call_with_timeout(self.timeout, self.client.conflicts(request)).await?;
         Ok(wire::ancestry(&reply.stamps)?)
     }
 
@@ -181,16 +181,16 @@ impl Peer {
     pub(crate) async fn fetch(
         &mut self,
         kind: DocumentKind,
-        revision_id: Option<Stamp>,
-    ) -> Result<(Document, Vec<Stamp>), AskError> {
+        revision_id: Option<RevisionId>,
+    ) -> Result<(Document, Vec<RevisionId>), PeerCallError> {
         let request = proto::FetchDocumentRequest {
             kind: kind.as_str().to_owned(),
             stamp: revision_id.map(wire::stamp_message),
         };
-        let reply = within(self.deadline, self.client.fetch_document(request)).await?;
+        let reply = call_with_timeout(self.timeout, self.client.fetch_document(request)).await?;
         let document = wire::document(reply.document)?;
-        if document.kind() != kind || revision_id.is_some_and(|revision_id| revision_id != document.stamp()) {
-            return Err(WireError::Bad {
+        if document.kind() != kind || revision_id.is_some_and(|revision_id| revision_id != document.revision_id()) {
+            return Err(WireError::Invalid {
                 field: "document",
                 reason: "not the requested revision".into(),
             }
@@ -200,15 +200,15 @@ impl Peer {
     }
 
     /// Fetches attached files and verifies their digests.
-    pub(crate) async fn texts(&mut self, digests: &[Digest]) -> Result<Texts, AskError> {
-        let mut texts = Texts::default();
+    pub(crate) async fn texts(&mut self, digests: &[Digest]) -> Result<Attachments, PeerCallError> {
+        let mut texts = Attachments::default();
         for digest in digests {
             let request = proto::FetchTextRequest {
                 digest: digest.to_string(),
             };
-            let reply = within(self.deadline, self.client.fetch_text(request)).await?;
+            let reply = call_with_timeout(self.timeout, self.client.fetch_text(request)).await?;
             if texts.add(reply.text) != *digest {
-                return Err(AskError::Nonsense("file content does not match the requested digest".to_owned()));
+                return Err(PeerCallError::InvalidResponse("file content does not match the requested digest".to_owned()));
             }
         }
         Ok(texts)
@@ -219,12 +219,12 @@ impl Peer {
         &mut self,
         id: &str,
         recipient: &str,
-    ) -> Result<String, AskError> {
+    ) -> Result<String, PeerCallError> {
         let request = proto::ShareKeyRequest {
             key: id.to_owned(),
             recipient: recipient.to_owned(),
         };
-        let reply = within(self.deadline, self.client.share_key(request)).await?;
+        let reply = call_with_timeout(self.timeout, self.client.share_key(request)).await?;
         Ok(reply.sealed_key)
     }
 }
@@ -236,12 +236,12 @@ pub(crate) fn peer_client(channel: Channel) -> PeerClient<Channel> {
         .max_encoding_message_size(MAX_MESSAGE_LEN)
 }
 
-async fn within<T>(
+async fn call_with_timeout<T>(
     timeout: Duration,
     call: impl Future<Output = Result<tonic::Response<T>, tonic::Status>>,
-) -> Result<T, AskError> {
+) -> Result<T, PeerCallError> {
     let response = tokio::time::timeout(timeout, call).await;
     Ok(response
-        .map_err(|_| AskError::TimedOut(timeout))??
+        .map_err(|_| PeerCallError::TimedOut(timeout))??
         .into_inner())
 }

@@ -1,6 +1,6 @@
 //! The client and server of the peer protocol (`proto/hafleet/v1/peer.proto`).
 
-pub mod answer;
+pub mod handlers;
 pub(crate) mod client;
 pub(crate) mod server;
 pub(crate) mod wire;

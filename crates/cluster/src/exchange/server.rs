@@ -8,16 +8,16 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use hafleet_identity::Caller;
-use hafleet_model::{DocumentKind, NodeId, Stamp, Texts};
+use hafleet_model::{DocumentKind, NodeId, RevisionId, Attachments};
 use parking_lot::Mutex;
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Request, Response, Status, Streaming};
 
-use super::answer::{self, Leader, Refusal};
+use super::handlers::{self, Leader, HandlerError};
 use super::wire;
-use crate::config::KeyShares;
-use crate::documents::{Documents, Outcome};
-use crate::gossip::{Delivery, Inbox, Refused};
+use crate::config::KeyProvider;
+use crate::documents::{Documents, AdoptOutcome};
+use crate::gossip::{FrameReceiver, Inbox, GossipStreamError};
 use crate::links::Links;
 use crate::membership::Membership;
 use crate::proto;
@@ -29,7 +29,7 @@ use crate::storage::offload;
 const MAX_KEY_TEXT_LEN: usize = 256;
 
 /// How long `who_leads` waits for a membership refresh to release the lock.
-const LOOK: Duration = Duration::from_millis(500);
+const MEMBERSHIP_LOCK_TIMEOUT: Duration = Duration::from_millis(500);
 
 /// The gRPC service that a node offers to its peers.
 #[derive(Debug)]
@@ -37,7 +37,7 @@ pub struct PeerService {
     pub(crate) documents: Arc<Documents>,
     pub(crate) inbox: Inbox,
     pub(crate) links: Arc<Links>,
-    pub(crate) key_shares: Option<Arc<dyn KeyShares>>,
+    pub(crate) key_provider: Option<Arc<dyn KeyProvider>>,
     pub(crate) membership: Arc<Mutex<Membership>>,
 }
 
@@ -47,8 +47,8 @@ impl Peer for PeerService {
         &self,
         request: Request<Streaming<proto::Frame>>,
     ) -> Result<Response<proto::GossipEnd>, Status> {
-        let (mut frames, mut delivery, _) = self.open(request).await?;
-        delivery.run(&mut frames).await.map_err(ended)?;
+        let (mut frames, mut delivery, _) = self.accept_gossip(request).await?;
+        delivery.run(&mut frames).await.map_err(stream_error_status)?;
         Ok(Response::new(proto::GossipEnd {}))
     }
 
@@ -58,15 +58,15 @@ impl Peer for PeerService {
         &self,
         request: Request<Streaming<proto::Frame>>,
     ) -> Result<Response<Self::GossipBothWaysStream>, Status> {
-        let (mut frames, mut delivery, address) = self.open(request).await?;
-        let (sender, stream) = self.links.open_way_back(address);
+        let (mut frames, mut delivery, address) = self.accept_gossip(request).await?;
+        let (sender, stream) = self.links.open_reverse_stream(address);
         let links = Arc::clone(&self.links);
         tokio::spawn(async move {
             let result = delivery.run(&mut frames).await;
-            links.close_way_back(address, &sender);
+            links.close_reverse_stream(address, &sender);
             if let Err(error) = result {
                 // Sending fails if the peer has disconnected, and then the error is not needed.
-                let _ = sender.try_send(Err(ended(error)));
+                let _ = sender.try_send(Err(stream_error_status(error)));
             }
         });
         Ok(Response::new(stream))
@@ -76,13 +76,13 @@ impl Peer for PeerService {
         &self,
         request: Request<proto::HeadsRequest>,
     ) -> Result<Response<proto::HeadsReply>, Status> {
-        let (leader, _) = node(&request)?;
-        let term = wire::term(request.get_ref().term).map_err(invalid)?;
+        let (leader, _) = calling_node(&request)?;
+        let term = wire::term(request.get_ref().term).map_err(invalid_message)?;
         let known = wire::known_kinds(&request.get_ref().kinds);
         let heads = self
-            .answer(move |documents| answer::heads(documents, &leader, term))
+            .run_handler(move |documents| handlers::heads(documents, &leader, term))
             .await?;
-        let head = |(kind, revision_id): (DocumentKind, Stamp)| proto::Head {
+        let head = |(kind, revision_id): (DocumentKind, RevisionId)| proto::Head {
             kind: kind.as_str().to_owned(),
             stamp: Some(wire::stamp_message(revision_id)),
         };
@@ -99,12 +99,12 @@ impl Peer for PeerService {
         &self,
         request: Request<proto::WhoLeadsRequest>,
     ) -> Result<Response<proto::WhoLeadsReply>, Status> {
-        node(&request)?;
+        calling_node(&request)?;
         let membership = Arc::clone(&self.membership);
-        let lookup = self.answer(move |_| {
+        let lookup = self.run_handler(move |_| {
             // A refresh that is blocked on the disk counts as a stall.
-            let membership = membership.try_lock_for(LOOK).ok_or(Refusal::Stalled)?;
-            membership.leader_heard()
+            let membership = membership.try_lock_for(MEMBERSHIP_LOCK_TIMEOUT).ok_or(HandlerError::Stalled)?;
+            membership.reachable_leader()
         });
         let leader = lookup
             .await?
@@ -116,7 +116,7 @@ impl Peer for PeerService {
         &self,
         request: Request<proto::StoreDocumentRequest>,
     ) -> Result<Response<proto::StoreDocumentReply>, Status> {
-        let (leader, _) = node(&request)?;
+        let (leader, _) = calling_node(&request)?;
         self.store(leader, request.into_inner(), Vec::new()).await
     }
 
@@ -124,7 +124,7 @@ impl Peer for PeerService {
         &self,
         request: Request<Streaming<proto::StorePart>>,
     ) -> Result<Response<proto::StoreDocumentReply>, Status> {
-        let (leader, _) = node(&request)?;
+        let (leader, _) = calling_node(&request)?;
         let mut parts = request.into_inner();
         let first = parts.message().await?.and_then(|part| part.content);
         let Some(Content::Document(document)) = first else {
@@ -136,8 +136,8 @@ impl Peer for PeerService {
                 return Err(Status::invalid_argument("every part after the first must be a file"));
             };
             bytes += text.len();
-            if bytes > Texts::MAX_BYTES {
-                let message = format!("the attached files exceed {} bytes", Texts::MAX_BYTES);
+            if bytes > Attachments::MAX_BYTES {
+                let message = format!("the attached files exceed {} bytes", Attachments::MAX_BYTES);
                 return Err(Status::invalid_argument(message));
             }
             texts.push(text);
@@ -149,17 +149,17 @@ impl Peer for PeerService {
         &self,
         request: Request<proto::FetchDocumentRequest>,
     ) -> Result<Response<proto::FetchDocumentReply>, Status> {
-        node(&request)?;
-        let kind = wire::kind(&request.get_ref().kind).map_err(invalid)?;
+        calling_node(&request)?;
+        let kind = wire::kind(&request.get_ref().kind).map_err(invalid_message)?;
         let revision_id = request
             .get_ref()
             .stamp
             .as_ref()
             .map(wire::stamp)
             .transpose()
-            .map_err(invalid)?;
+            .map_err(invalid_message)?;
         let (document, ancestry) = self
-            .answer(move |documents| answer::fetch(documents, kind, revision_id))
+            .run_handler(move |documents| handlers::fetch(documents, kind, revision_id))
             .await?;
         Ok(Response::new(proto::FetchDocumentReply {
             document: Some(wire::document_message(&document)),
@@ -171,9 +171,9 @@ impl Peer for PeerService {
         &self,
         request: Request<proto::FetchTextRequest>,
     ) -> Result<Response<proto::FetchTextReply>, Status> {
-        node(&request)?;
-        let digest = wire::digest(&request.get_ref().digest).map_err(invalid)?;
-        let text = self.answer(move |documents| answer::text(documents, digest));
+        calling_node(&request)?;
+        let digest = wire::digest(&request.get_ref().digest).map_err(invalid_message)?;
+        let text = self.run_handler(move |documents| handlers::text(documents, digest));
         let text = text.await?.as_ref().to_owned();
         Ok(Response::new(proto::FetchTextReply { text }))
     }
@@ -182,9 +182,9 @@ impl Peer for PeerService {
         &self,
         request: Request<proto::ConflictsRequest>,
     ) -> Result<Response<proto::ConflictsReply>, Status> {
-        node(&request)?;
-        let kind = wire::kind(&request.get_ref().kind).map_err(invalid)?;
-        let revision_ids = answer::conflicts(&self.documents, kind);
+        calling_node(&request)?;
+        let kind = wire::kind(&request.get_ref().kind).map_err(invalid_message)?;
+        let revision_ids = handlers::conflicts(&self.documents, kind);
         Ok(Response::new(proto::ConflictsReply {
             stamps: wire::ancestry_message(&revision_ids),
         }))
@@ -194,12 +194,12 @@ impl Peer for PeerService {
         &self,
         request: Request<proto::ShareKeyRequest>,
     ) -> Result<Response<proto::ShareKeyReply>, Status> {
-        let (caller, _) = node(&request)?;
+        let (caller, _) = calling_node(&request)?;
         let proto::ShareKeyRequest { key, recipient } = request.into_inner();
         if key.len() > MAX_KEY_TEXT_LEN || recipient.len() > MAX_KEY_TEXT_LEN {
             return Err(Status::invalid_argument("the key ID or recipient is too long"));
         }
-        let provider = self.key_shares.as_ref();
+        let provider = self.key_provider.as_ref();
         let sealed = provider.and_then(|provider| provider.share(&key, &recipient));
         let sealed_key = sealed.ok_or_else(|| Status::not_found("this node has no such key"))?;
         tracing::info!(node = %caller, key, "sent a sealed key to the requesting node");
@@ -208,11 +208,11 @@ impl Peer for PeerService {
 }
 
 /// Converts the error that closed a gossip stream to a gRPC status.
-fn ended(stream_error: Refused) -> Status {
+fn stream_error_status(stream_error: GossipStreamError) -> Status {
     match stream_error {
-        Refused::Frame(error) => Status::invalid_argument(error.to_string()),
-        Refused::Stopping => stopping(),
-        Refused::Broken(status) => *status,
+        GossipStreamError::Frame(error) => Status::invalid_argument(error.to_string()),
+        GossipStreamError::Stopping => stopping_status(),
+        GossipStreamError::Broken(status) => *status,
     }
 }
 
@@ -224,17 +224,17 @@ impl PeerService {
         request: proto::StoreDocumentRequest,
         texts: Vec<String>,
     ) -> Result<Response<proto::StoreDocumentReply>, Status> {
-        let term = wire::term(request.term).map_err(invalid)?;
-        let document = wire::document(request.document).map_err(invalid)?;
-        let ancestry = wire::ancestry(&request.ancestry).map_err(invalid)?;
-        let origin = wire::origin(&request.origin).map_err(invalid)?;
-        let stored = self.answer(move |documents| {
-            let mut received_texts = Texts::default();
+        let term = wire::term(request.term).map_err(invalid_message)?;
+        let document = wire::document(request.document).map_err(invalid_message)?;
+        let ancestry = wire::ancestry(&request.ancestry).map_err(invalid_message)?;
+        let origin = wire::origin(&request.origin).map_err(invalid_message)?;
+        let stored = self.run_handler(move |documents| {
+            let mut received_texts = Attachments::default();
             for text in texts {
                 received_texts.add(text);
             }
-            let document = documents.complete(document.with(&received_texts))?;
-            let lacking = document.lacking();
+            let document = documents.attach_texts(document.with_attachments(&received_texts))?;
+            let lacking = document.missing_attachments();
             if !lacking.is_empty() {
                 return Ok(Err(lacking));
             }
@@ -243,16 +243,16 @@ impl PeerService {
                 term,
                 origin,
             };
-            answer::store(documents, leader, document, &ancestry).map(Ok)
+            handlers::store(documents, leader, document, &ancestry).map(Ok)
         });
         let (outcome, lacking) = match stored.await? {
             Err(lacking) => (proto::Outcome::NeedsTexts, lacking),
             Ok(outcome) => {
                 let outcome = match outcome {
-                    Outcome::Adopted { .. } | Outcome::Known => proto::Outcome::Stored,
-                    Outcome::NeedsAncestry => proto::Outcome::NeedsAncestry,
-                    Outcome::Superseded | Outcome::OtherFleet => proto::Outcome::Superseded,
-                    Outcome::Divergent => proto::Outcome::Divergent,
+                    AdoptOutcome::Adopted { .. } | AdoptOutcome::Known => proto::Outcome::Stored,
+                    AdoptOutcome::NeedsAncestry => proto::Outcome::NeedsAncestry,
+                    AdoptOutcome::Superseded | AdoptOutcome::OtherFleet => proto::Outcome::Superseded,
+                    AdoptOutcome::Divergent => proto::Outcome::Divergent,
                 };
                 (outcome, Vec::new())
             }
@@ -265,11 +265,11 @@ impl PeerService {
 
     /// Validates the opening frame of a gossip stream. Returns the remaining frames, their receiver and the caller's
     /// advertised address.
-    async fn open(
+    async fn accept_gossip(
         &self,
         request: Request<Streaming<proto::Frame>>,
-    ) -> Result<(Streaming<proto::Frame>, Delivery, SocketAddr), Status> {
-        let (caller, addresses) = node(&request)?;
+    ) -> Result<(Streaming<proto::Frame>, FrameReceiver, SocketAddr), Status> {
+        let (caller, addresses) = calling_node(&request)?;
         let mut frames = request.into_inner();
         let Some(proto::Frame {
             content: Some(proto::frame::Content::Opening(opening)),
@@ -289,31 +289,31 @@ impl PeerService {
             ));
         }
         if self.links.is_self(&caller) {
-            self.links.twin.note(address);
+            self.links.duplicates.record(address);
             return Err(Status::already_exists(format!("node {caller} is already running here")));
         }
-        let delivery = self.inbox.open(caller, address).ok_or_else(stopping)?;
+        let delivery = self.inbox.open(caller, address).ok_or_else(stopping_status)?;
         Ok((frames, delivery, address))
     }
 
     /// Runs `handler` on the blocking thread pool and converts its error to a gRPC status.
-    async fn answer<T: Send + 'static>(
+    async fn run_handler<T: Send + 'static>(
         &self,
-        handler: impl FnOnce(&Documents) -> Result<T, Refusal> + Send + 'static,
+        handler: impl FnOnce(&Documents) -> Result<T, HandlerError> + Send + 'static,
     ) -> Result<T, Status> {
         let documents = Arc::clone(&self.documents);
         let result = offload(move || handler(&documents)).await;
         result
-            .ok_or_else(stopping)?
+            .ok_or_else(stopping_status)?
             .map_err(|rejection| match rejection {
-                Refusal::LaterTerm(term) => wire::later_term(term),
-                Refusal::NotFound => Status::not_found(rejection.to_string()),
-                Refusal::NotVetted | Refusal::Stalled => Status::unavailable(rejection.to_string()),
-                Refusal::Invalid(reason) => {
+                HandlerError::LaterTerm(term) => wire::later_term(term),
+                HandlerError::NotFound => Status::not_found(rejection.to_string()),
+                HandlerError::RevocationCheckPending | HandlerError::Stalled => Status::unavailable(rejection.to_string()),
+                HandlerError::Invalid(reason) => {
                     tracing::warn!(reason, "peer sent an invalid message");
                     Status::invalid_argument(reason)
                 }
-                Refusal::Store(error) => {
+                HandlerError::Store(error) => {
                     tracing::error!(%error, "store operation failed");
                     Status::internal(error.to_string())
                 }
@@ -322,7 +322,7 @@ impl PeerService {
 }
 
 /// Returns the calling node's ID and the addresses in its certificate. Rejects callers that are not nodes.
-fn node<T>(request: &Request<T>) -> Result<(NodeId, Vec<std::net::IpAddr>), Status> {
+fn calling_node<T>(request: &Request<T>) -> Result<(NodeId, Vec<std::net::IpAddr>), Status> {
     let caller = request.extensions().get::<Caller>();
     let caller = caller.ok_or_else(|| Status::unauthenticated("the caller is not authenticated"))?;
     let id = caller.identity.node_id().cloned();
@@ -331,11 +331,11 @@ fn node<T>(request: &Request<T>) -> Result<(NodeId, Vec<std::net::IpAddr>), Stat
 }
 
 #[expect(clippy::needless_pass_by_value, reason = "for map_err")]
-fn invalid(error: wire::WireError) -> Status {
+fn invalid_message(error: wire::WireError) -> Status {
     tracing::warn!(%error, "peer sent an invalid message");
     Status::invalid_argument(error.to_string())
 }
 
-fn stopping() -> Status {
+fn stopping_status() -> Status {
     Status::unavailable("this agent is stopping")
 }

@@ -8,10 +8,10 @@ use std::time::{Duration, SystemTime};
 
 use chitchat::{ChitchatId, Serializable as _};
 use hafleet_identity::{
-    Authority, Credentials, Expected, IdentityFiles, Incoming, IssueRequest, PersonName, Principal,
+    RootCa, Credentials, ExpectedPeer, IdentityFiles, Incoming, IssueRequest, UserName, Principal,
     connect,
 };
-use hafleet_model::{FleetName, NodeId, Texts};
+use hafleet_model::{FleetName, NodeId, Attachments};
 use tempfile::TempDir;
 use tokio::net::TcpListener;
 use tokio::task::JoinHandle;
@@ -22,7 +22,7 @@ use tonic::{Code, Request, Response, Status, Streaming};
 
 use super::client::peer_client;
 use crate::links::Links;
-use crate::network::SecureNetwork;
+use crate::network::TlsNetwork;
 use crate::proto::peer_client::PeerClient;
 use crate::view::LinkState;
 use crate::{
@@ -30,22 +30,22 @@ use crate::{
 };
 
 /// A running node with its CA and store.
-struct Scene {
-    authority: Arc<Authority>,
+struct TestNode {
+    ca: Arc<RootCa>,
     cluster: Cluster,
     store: Arc<Store>,
     address: SocketAddr,
-    serving: JoinHandle<()>,
+    server_task: JoinHandle<()>,
     _directory: TempDir,
 }
 
-impl Drop for Scene {
+impl Drop for TestNode {
     fn drop(&mut self) {
-        self.serving.abort();
+        self.server_task.abort();
     }
 }
 
-fn credentials(ca: &Authority, request: &IssueRequest) -> Arc<Credentials> {
+fn credentials(ca: &RootCa, request: &IssueRequest) -> Arc<Credentials> {
     let issued = ca.issue(request).unwrap();
     let pem = [
         ca.certificate_pem(),
@@ -58,7 +58,7 @@ fn credentials(ca: &Authority, request: &IssueRequest) -> Arc<Credentials> {
 }
 
 /// Builds the heads request that an older agent sends as the leader of `term`.
-fn as_leader_of(term: u64) -> proto::HeadsRequest {
+fn heads_request(term: u64) -> proto::HeadsRequest {
     proto::HeadsRequest {
         term,
         kinds: Vec::new(),
@@ -69,24 +69,24 @@ fn node(name: &str) -> NodeId {
     NodeId::new(name).unwrap()
 }
 
-impl Scene {
+impl TestNode {
     /// Starts the first node of a new fleet.
     async fn new() -> Self {
-        let ca = Arc::new(Authority::create(FleetName::new("shop").unwrap()).unwrap());
+        let ca = Arc::new(RootCa::create(FleetName::new("shop").unwrap()).unwrap());
         Self::start(ca, "me", Vec::new()).await
     }
 
     /// Starts another node in the same fleet.
     async fn join(&self, name: &str) -> Self {
         Self::start(
-            Arc::clone(&self.authority),
+            Arc::clone(&self.ca),
             name,
             vec![self.address.to_string()],
         )
         .await
     }
 
-    async fn start(ca: Arc<Authority>, name: &str, seeds: Vec<String>) -> Self {
+    async fn start(ca: Arc<RootCa>, name: &str, seeds: Vec<String>) -> Self {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let address = listener.local_addr().unwrap();
         let local_credentials = credentials(
@@ -111,24 +111,24 @@ impl Scene {
                 .await;
         });
         Self {
-            authority: ca,
+            ca,
             cluster,
             store,
             address,
-            serving: server_task,
+            server_task,
             _directory: directory,
         }
     }
 
-    async fn until(&self, condition: impl FnMut(&Arc<View>) -> bool) {
+    async fn wait_for_view(&self, condition: impl FnMut(&Arc<View>) -> bool) {
         let mut view = self.cluster.view();
         let result = tokio::time::timeout(Duration::from_secs(20), view.wait_for(condition)).await;
         result.unwrap().unwrap();
     }
 
     async fn client(&self, request: &IssueRequest) -> PeerClient<Channel> {
-        let credentials = credentials(&self.authority, request);
-        let connection = connect(&credentials, &self.address.to_string(), Expected::AnyNode)
+        let credentials = credentials(&self.ca, request);
+        let connection = connect(&credentials, &self.address.to_string(), ExpectedPeer::AnyNode)
             .await
             .unwrap();
         peer_client(connection.channel)
@@ -151,9 +151,9 @@ impl Scene {
     }
 
     /// Asserts that the node leads, accepts a write, and has no failed task.
-    async fn is_well(&self) {
-        self.until(|view| view.leadership.is_leader()).await;
-        self.cluster.write(write("x")).await.unwrap();
+    async fn assert_healthy(&self) {
+        self.wait_for_view(|view| view.leadership.is_leader()).await;
+        self.cluster.write(forced_write("x")).await.unwrap();
         let failed = tokio::time::timeout(Duration::ZERO, self.cluster.failed()).await;
         assert!(failed.is_err(), "{failed:?}");
     }
@@ -175,7 +175,7 @@ fn gossip(bytes: Vec<u8>) -> proto::Frame {
 }
 
 /// Returns `first`, followed by enough copies of `frame` to reach the limit of consecutive rejections.
-fn after(first: proto::Frame, frame: proto::Frame) -> Vec<proto::Frame> {
+fn with_repeated(first: proto::Frame, frame: proto::Frame) -> Vec<proto::Frame> {
     let mut frames = vec![frame; 9];
     frames[0] = first;
     frames
@@ -183,7 +183,7 @@ fn after(first: proto::Frame, frame: proto::Frame) -> Vec<proto::Frame> {
 
 #[tokio::test]
 async fn malformed_gossip_is_rejected_without_harming_the_node() {
-    let fixture = Scene::new().await;
+    let fixture = TestNode::new().await;
     let peer_address = "10.9.9.9:4433";
     let cases = [
         (
@@ -212,17 +212,17 @@ async fn malformed_gossip_is_rejected_without_harming_the_node() {
             "duplicate opening frame",
         ),
         (
-            after(opening(peer_address), proto::Frame { content: None }),
+            with_repeated(opening(peer_address), proto::Frame { content: None }),
             Code::InvalidArgument,
             "empty frame",
         ),
         (
-            after(opening(peer_address), gossip(vec![7; 20])),
+            with_repeated(opening(peer_address), gossip(vec![7; 20])),
             Code::InvalidArgument,
             "malformed gossip message",
         ),
         (
-            after(opening(peer_address), gossip(vec![0; 65_508])),
+            with_repeated(opening(peer_address), gossip(vec![0; 65_508])),
             Code::InvalidArgument,
             "65508 bytes",
         ),
@@ -235,33 +235,33 @@ async fn malformed_gossip_is_rejected_without_harming_the_node() {
             "{status:?} does not contain {expected:?}"
         );
     }
-    assert_eq!(fixture.cluster.refused_frames(), 4 * 8);
-    fixture.is_well().await;
+    assert_eq!(fixture.cluster.rejected_frames(), 4 * 8);
+    fixture.assert_healthy().await;
 }
 
 #[tokio::test]
 async fn single_rejected_frame_keeps_the_stream_open() {
-    let fixture = Scene::new().await;
+    let fixture = TestNode::new().await;
     let frames = vec![opening("10.9.9.9:4433"), gossip(vec![7; 20])];
     let result = fixture.peer().await.gossip(tokio_stream::iter(frames)).await;
     result.unwrap();
-    assert_eq!(fixture.cluster.refused_frames(), 1);
+    assert_eq!(fixture.cluster.rejected_frames(), 1);
 }
 
 /// Peers may know a higher generation if the store was lost and the clock was set back. They ignore the current run, so
 /// it must exit and restart with a higher generation.
 #[tokio::test]
 async fn newer_generation_is_fatal_and_raises_the_next_generation() {
-    let fixture = Scene::new().await;
+    let fixture = TestNode::new().await;
     let generation = fixture.cluster.view().borrow().members[0].report.generation;
     let newer_generation = generation + 1_000_000;
-    let frames = vec![opening("10.9.9.9:4433"), gossip(digest_of("me", newer_generation))];
+    let frames = vec![opening("10.9.9.9:4433"), gossip(syn_listing("me", newer_generation))];
     let result = fixture.peer().await.gossip(tokio_stream::iter(frames)).await;
     result.unwrap();
     let failed = tokio::time::timeout(Duration::from_secs(20), fixture.cluster.failed()).await;
     let error = failed.unwrap();
     assert!(
-        matches!(*error, ClusterError::LaterRun { found, .. } if found == newer_generation),
+        matches!(*error, ClusterError::NewerGeneration { found, .. } if found == newer_generation),
         "{error}"
     );
     let next = fixture.store.begin_generation(&node("me"), 0).unwrap();
@@ -269,7 +269,7 @@ async fn newer_generation_is_fatal_and_raises_the_next_generation() {
 }
 
 /// Encodes a chitchat `Syn` message whose digest lists one node.
-fn digest_of(name: &str, generation: u64) -> Vec<u8> {
+fn syn_listing(name: &str, generation: u64) -> Vec<u8> {
     let mut bytes = 45_139_u16.to_le_bytes().to_vec();
     bytes.extend([0, 0]);
     1_u16.serialize(&mut bytes);
@@ -283,10 +283,10 @@ fn digest_of(name: &str, generation: u64) -> Vec<u8> {
 }
 
 /// A peer that closes every gossip stream but still responds to `heads`.
-struct Terse(SocketAddr);
+struct GossipRejectingPeer(SocketAddr);
 
 #[tonic::async_trait]
-impl proto::peer_server::Peer for Terse {
+impl proto::peer_server::Peer for GossipRejectingPeer {
     async fn gossip(
         &self,
         _: Request<Streaming<proto::Frame>>,
@@ -361,8 +361,8 @@ impl proto::peer_server::Peer for Terse {
     }
 }
 
-impl Terse {
-    async fn start(ca: &Authority, name: &str) -> Self {
+impl GossipRejectingPeer {
+    async fn start(ca: &RootCa, name: &str) -> Self {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let address = listener.local_addr().unwrap();
         let local_credentials = credentials(
@@ -383,11 +383,11 @@ impl Terse {
 /// RPCs to a peer must work between the end of a gossip stream and the reconnection.
 #[tokio::test]
 async fn rpcs_work_after_the_gossip_stream_closes() {
-    let ca = Authority::create(FleetName::new("shop").unwrap()).unwrap();
-    let address = Terse::start(&ca, "terse").await.0;
+    let ca = RootCa::create(FleetName::new("shop").unwrap()).unwrap();
+    let address = GossipRejectingPeer::start(&ca, "terse").await.0;
     let local_credentials = credentials(&ca, &IssueRequest::node(node("me"), Vec::new()));
     let links = Links::new(
-        SecureNetwork::new(local_credentials),
+        TlsNetwork::new(local_credentials),
         "10.9.9.9:1".parse().unwrap(),
         Duration::from_millis(100),
         Arc::default(),
@@ -403,18 +403,18 @@ async fn rpcs_work_after_the_gossip_stream_closes() {
     disconnected.await.unwrap();
     let channel = links.channel(&node("terse")).unwrap();
     let mut client = peer_client(channel);
-    client.heads(as_leader_of(1)).await.unwrap();
+    client.heads(heads_request(1)).await.unwrap();
 }
 
 #[tokio::test]
 async fn user_certificate_cannot_use_the_peer_protocol() {
-    let fixture = Scene::new().await;
-    let user = Principal::Person {
-        name: PersonName::new("ada").unwrap(),
+    let fixture = TestNode::new().await;
+    let user = Principal::User {
+        name: UserName::new("ada").unwrap(),
         role: hafleet_identity::Role::Admin,
     };
     let mut client = fixture.client(&IssueRequest::new(user)).await;
-    let status = client.heads(as_leader_of(1)).await.unwrap_err();
+    let status = client.heads(heads_request(1)).await.unwrap_err();
     assert_eq!(status.code(), Code::PermissionDenied);
     let status = client
         .gossip(tokio_stream::iter([opening("10.9.9.9:1")]))
@@ -429,7 +429,7 @@ async fn user_certificate_cannot_use_the_peer_protocol() {
     assert_eq!(status.code(), Code::PermissionDenied);
 }
 
-fn write(body: &str) -> WriteRequest {
+fn forced_write(body: &str) -> WriteRequest {
     WriteRequest {
         kind: hafleet_model::DocumentKind::Spec,
         body: body.into(),
@@ -437,6 +437,6 @@ fn write(body: &str) -> WriteRequest {
         author: String::new(),
         comment: String::new(),
         force: true,
-        texts: Texts::default(),
+        texts: Attachments::default(),
     }
 }

@@ -4,7 +4,7 @@
 
 use std::net::SocketAddr;
 
-use hafleet_model::{Digest, Document, DocumentKind, Header, Origin, Revision, Stamp, Term};
+use hafleet_model::{Digest, Document, DocumentKind, Header, FleetId, Revision, RevisionId, Term};
 
 use tonic::metadata::{MetadataMap, MetadataValue};
 use tonic::{Code, Status};
@@ -19,12 +19,12 @@ pub(crate) enum WireError {
     #[error("{field} is missing")]
     Missing { field: &'static str },
     #[error("invalid {field}: {reason}")]
-    Bad { field: &'static str, reason: String },
+    Invalid { field: &'static str, reason: String },
 }
 
 #[expect(clippy::needless_pass_by_value, reason = "for map_err")]
-fn bad(field: &'static str, reason: impl ToString) -> WireError {
-    WireError::Bad {
+fn invalid_field(field: &'static str, reason: impl ToString) -> WireError {
+    WireError::Invalid {
         field,
         reason: reason.to_string(),
     }
@@ -48,20 +48,20 @@ pub(crate) fn opening(address: SocketAddr) -> proto::Frame {
 }
 
 pub(crate) fn kind(text: &str) -> Result<DocumentKind, WireError> {
-    text.parse().map_err(|error| bad("kind", error))
+    text.parse().map_err(|error| invalid_field("kind", error))
 }
 
 /// Returns the document kinds that both the caller and this version support. Older agents send an empty list.
 pub(crate) fn known_kinds(kinds: &[String]) -> Vec<DocumentKind> {
     match kinds.is_empty() {
-        true => DocumentKind::FIRST.into(),
+        true => DocumentKind::LEGACY.into(),
         false => kinds.iter().filter_map(|kind| kind.parse().ok()).collect(),
     }
 }
 
 pub(crate) fn term(number: u64) -> Result<Term, WireError> {
     if number > MAX_TERM.0 {
-        Err(bad("term", "out of range"))
+        Err(invalid_field("term", "out of range"))
     } else {
         Ok(Term(number))
     }
@@ -82,27 +82,27 @@ pub(crate) fn later_term(highest: Term) -> Status {
 }
 
 /// Extracts the term from a [`later_term`] rejection.
-pub(crate) fn refused_for(status: &Status) -> Option<Term> {
+pub(crate) fn later_term_of(status: &Status) -> Option<Term> {
     let value = status.metadata().get(TERM_KEY)?.to_str().ok()?;
     term(value.parse().ok()?).ok()
 }
 
-pub(crate) fn stamp(message: &proto::Stamp) -> Result<Stamp, WireError> {
+pub(crate) fn stamp(message: &proto::Stamp) -> Result<RevisionId, WireError> {
     let revision = Revision::new(term(message.term)?, message.sequence);
-    Ok(Stamp {
+    Ok(RevisionId {
         revision,
         digest: digest(&message.digest)?,
     })
 }
 
 pub(crate) fn digest(text: &str) -> Result<Digest, WireError> {
-    text.parse().map_err(|error| bad("digest", error))
+    text.parse().map_err(|error| invalid_field("digest", error))
 }
 
 /// Parses the digests of a revision's attached files.
 pub(crate) fn digests(texts: &[String]) -> Result<Vec<Digest>, WireError> {
     if texts.len() > MAX_TEXTS {
-        return Err(bad("kept", format!("more than {MAX_TEXTS} attached files")));
+        return Err(invalid_field("kept", format!("more than {MAX_TEXTS} attached files")));
     }
     texts.iter().map(|text| digest(text)).collect()
 }
@@ -111,7 +111,7 @@ pub(crate) fn digests_message(digests: &[Digest]) -> Vec<String> {
     digests.iter().map(ToString::to_string).collect()
 }
 
-pub(crate) fn stamp_message(revision_id: Stamp) -> proto::Stamp {
+pub(crate) fn stamp_message(revision_id: RevisionId) -> proto::Stamp {
     proto::Stamp {
         term: revision_id.revision.term.0,
         sequence: revision_id.revision.sequence,
@@ -120,19 +120,19 @@ pub(crate) fn stamp_message(revision_id: Stamp) -> proto::Stamp {
 }
 
 /// Parses a fleet identity. An empty string means that there is none.
-pub(crate) fn origin(text: &str) -> Result<Option<Origin>, WireError> {
+pub(crate) fn origin(text: &str) -> Result<Option<FleetId>, WireError> {
     let text = Some(text).filter(|text| !text.is_empty());
     let origin = text.map(str::parse).transpose();
-    origin.map_err(|error| bad("origin", error))
+    origin.map_err(|error| invalid_field("origin", error))
 }
 
-pub(crate) fn origin_text(origin: Option<Origin>) -> String {
+pub(crate) fn origin_text(origin: Option<FleetId>) -> String {
     origin.map(|origin| origin.to_string()).unwrap_or_default()
 }
 
-pub(crate) fn ancestry(messages: &[proto::Stamp]) -> Result<Vec<Stamp>, WireError> {
+pub(crate) fn ancestry(messages: &[proto::Stamp]) -> Result<Vec<RevisionId>, WireError> {
     if messages.len() > MAX_ANCESTRY {
-        return Err(bad(
+        return Err(invalid_field(
             "ancestry",
             format!("more than {MAX_ANCESTRY} revision IDs"),
         ));
@@ -140,7 +140,7 @@ pub(crate) fn ancestry(messages: &[proto::Stamp]) -> Result<Vec<Stamp>, WireErro
     messages.iter().map(stamp).collect()
 }
 
-pub(crate) fn ancestry_message(ancestry: &[Stamp]) -> Vec<proto::Stamp> {
+pub(crate) fn ancestry_message(ancestry: &[RevisionId]) -> Vec<proto::Stamp> {
     ancestry
         .iter()
         .take(MAX_ANCESTRY)
@@ -156,7 +156,7 @@ pub(crate) fn document(message: Option<proto::Document>) -> Result<Document, Wir
             .ok_or(WireError::Missing { field: "header" })?,
     )?;
     if message.body.len() > MAX_BODY_LEN {
-        return Err(bad(
+        return Err(invalid_field(
             "body",
             format!(
                 "{} bytes exceeds the limit of {MAX_BODY_LEN}",
@@ -164,7 +164,7 @@ pub(crate) fn document(message: Option<proto::Document>) -> Result<Document, Wir
             ),
         ));
     }
-    Document::new(header, message.body).map_err(|error| bad("body", error))
+    Document::new(header, message.body).map_err(|error| invalid_field("body", error))
 }
 
 pub(crate) fn document_message(document: &Document) -> proto::Document {
@@ -187,7 +187,7 @@ pub(crate) fn document_message(document: &Document) -> proto::Document {
 fn header(message: &proto::Header) -> Result<Header, WireError> {
     let text = |field: &'static str, text: &String| {
         if text.len() > MAX_COMMENT_LEN {
-            Err(bad(field, "too long"))
+            Err(invalid_field(field, "too long"))
         } else {
             Ok(text.clone())
         }

@@ -14,16 +14,16 @@ use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 
 use crate::documents::Documents;
-use crate::exchange::client::{AskError, Peer};
+use crate::exchange::client::{PeerCallError, PeerHandle};
 use crate::links::Links;
-use crate::repair::{RepairError, complete};
+use crate::repair::{RepairError, fetch_missing_texts};
 use crate::storage::offload;
 use crate::store::StoreError;
 use crate::view::View;
-use rules::{Gathering, Next, Visit};
+use rules::{GatherState, GatherAction, ConflictSync};
 
 /// The timeout per RPC, long enough for the largest document on a slow network.
-const DEADLINE: Duration = Duration::from_secs(60);
+const FETCH_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// An error that interrupts the replication of a peer's conflicts.
 #[derive(Debug, thiserror::Error)]
@@ -34,7 +34,7 @@ pub enum GatherError {
     #[error("the local history has not caught up yet")]
     Behind,
     #[error(transparent)]
-    Ask(#[from] AskError),
+    Call(#[from] PeerCallError),
     #[error(transparent)]
     Store(#[from] StoreError),
     #[error("this agent is stopping")]
@@ -42,32 +42,32 @@ pub enum GatherError {
 }
 
 /// The task that replicates the peers' conflicts.
-pub(crate) struct Gatherer {
+pub(crate) struct ConflictGatherer {
     pub(crate) documents: Arc<Documents>,
     pub(crate) links: Arc<Links>,
     pub(crate) view: watch::Receiver<Arc<View>>,
     /// The delay before a failed peer is retried.
-    pub(crate) pause: Duration,
+    pub(crate) retry_delay: Duration,
     pub(crate) stop: CancellationToken,
 }
 
-impl Gatherer {
+impl ConflictGatherer {
     pub(crate) async fn run(mut self) {
-        let mut state = Gathering::new(self.pause);
+        let mut state = GatherState::new(self.retry_delay);
         loop {
             let view = Arc::clone(&self.view.borrow_and_update());
             let wait = match state.next(&view, &self.documents, Instant::now()) {
-                Next::Visit(sync) => {
+                GatherAction::Sync(sync) => {
                     let stop = self.stop.clone();
                     let mut sync = sync;
                     let result = tokio::select! {
                         () = stop.cancelled() => return,
-                        result = self.visit(&mut sync) => result,
+                        result = self.sync_with_peer(&mut sync) => result,
                     };
-                    state.ended(sync, result, Instant::now());
+                    state.on_sync_finished(sync, result, Instant::now());
                     continue;
                 }
-                Next::Wait(wait) => wait,
+                GatherAction::Wait(wait) => wait,
             };
             let retry_timer = async {
                 match wait {
@@ -83,24 +83,24 @@ impl Gatherer {
         }
     }
 
-    async fn visit(&self, sync: &mut Visit) -> Result<(), GatherError> {
-        let channel = self.links.channel(sync.from());
-        let mut peer = Peer::new(channel.ok_or(GatherError::NotConnected)?, DEADLINE);
-        sync.listed(peer.conflicts(sync.kind()).await?);
-        while let Some(revision_id) = sync.next_stamp(&self.documents) {
+    async fn sync_with_peer(&self, sync: &mut ConflictSync) -> Result<(), GatherError> {
+        let channel = self.links.channel(sync.peer());
+        let mut peer = PeerHandle::new(channel.ok_or(GatherError::NotConnected)?, FETCH_TIMEOUT);
+        sync.on_listed(peer.conflicts(sync.kind()).await?);
+        while let Some(revision_id) = sync.next_revision(&self.documents) {
             let fetched = peer.fetch(sync.kind(), Some(revision_id)).await;
             let fetched = match fetched {
-                Ok((document, _)) => complete(&self.documents, &mut peer, document).await,
-                Err(error) => Err(RepairError::Ask(error)),
+                Ok((document, _)) => fetch_missing_texts(&self.documents, &mut peer, document).await,
+                Err(error) => Err(RepairError::Call(error)),
             };
             let fetched = match fetched {
-                Err(RepairError::Ask(error)) => Err(error),
+                Err(RepairError::Call(error)) => Err(error),
                 Err(RepairError::Store(error)) => return Err(GatherError::Store(error)),
                 Err(_) => return Err(GatherError::Stopping),
                 Ok(document) => Ok(document),
             };
             let (documents, task_sync) = (Arc::clone(&self.documents), sync.clone());
-            let result = offload(move || task_sync.fetched(&documents, fetched)).await;
+            let result = offload(move || task_sync.on_fetched(&documents, fetched)).await;
             result.ok_or(GatherError::Stopping)??;
         }
         Ok(())

@@ -28,14 +28,14 @@ use crate::limits::MAX_FRAME_LEN;
 
 const MAX_KEY_LEN: usize = 64;
 /// The upper bound for versions and heartbeats. At one increment per microsecond, reaching it takes 146,000 years.
-const MAX_COUNT: u64 = 1 << 62;
+const MAX_COUNTER: u64 = 1 << 62;
 /// The upper bound for generations, which are close to the Unix time in milliseconds. A higher value must be forged,
 /// and would leave the node no room for its next generation.
 const MAX_GENERATION: u64 = 1 << 52;
 /// The maximum total size of a digest's entries, out of a message's 65,507 bytes.
 const MAX_DIGEST_LEN: usize = 48_000;
 /// The maximum decompressed size of a message's values.
-const MAX_UNPACKED_LEN: usize = 1024 * 1024;
+const MAX_DECOMPRESSED_LEN: usize = 1024 * 1024;
 /// The largest block that chitchat decompresses.
 const MAX_BLOCK_LEN: usize = u16::MAX as usize;
 /// The length of chitchat's magic number, protocol version and message type.
@@ -55,11 +55,11 @@ pub(crate) enum FrameError {
     #[error("{what} is out of range")]
     OutOfBounds { what: &'static str },
     #[error("invalid node ID: {0}")]
-    BadNode(#[from] hafleet_model::NameError),
+    InvalidNodeId(#[from] hafleet_model::NameError),
     #[error("message contains state for this node that it never published")]
-    SpeaksForUs,
+    ForgedLocalState,
     #[error("message refers to a newer generation of this node, {generation}")]
-    LaterRun { generation: u64 },
+    NewerGeneration { generation: u64 },
     #[error("message lists more nodes than fit in a gossip digest")]
     TooManyNodes,
 }
@@ -75,45 +75,45 @@ fn malformed(reason: impl ToString) -> FrameError {
 #[derive(Debug, Clone)]
 pub(crate) struct FrameRules {
     fleet: FleetName,
-    me: NodeId,
+    local_id: NodeId,
     generation: u64,
     /// The serialized IDs of the nodes that are known to fit in a digest.
     known: Arc<Mutex<HashSet<Box<[u8]>>>>,
     /// The version of this node's latest change to its own keys.
-    own_version: Arc<AtomicU64>,
+    local_version: Arc<AtomicU64>,
     /// The highest generation of this node that a peer has reported, if it is above the current one.
-    later_run: Arc<AtomicU64>,
+    newer_generation: Arc<AtomicU64>,
     /// Whether a peer has sent state for this run that it never published.
-    is_spoken_for: Arc<AtomicBool>,
+    saw_forged_state: Arc<AtomicBool>,
 }
 
 impl FrameRules {
     pub(crate) fn new(fleet: FleetName, local_id: NodeId, generation: u64) -> Self {
         Self {
             fleet,
-            me: local_id,
+            local_id,
             generation,
             known: Arc::default(),
-            own_version: Arc::default(),
-            later_run: Arc::default(),
-            is_spoken_for: Arc::default(),
+            local_version: Arc::default(),
+            newer_generation: Arc::default(),
+            saw_forged_state: Arc::default(),
         }
     }
 
     /// Records the latest version of this node's keys. Must be called before any peer can see that version.
-    pub(crate) fn set_own_version(&self, version: u64) {
-        self.own_version.fetch_max(version, Ordering::SeqCst);
+    pub(crate) fn set_local_version(&self, version: u64) {
+        self.local_version.fetch_max(version, Ordering::SeqCst);
     }
 
     /// Returns a newer generation of this node, if a peer has reported one.
-    pub(crate) fn later_run(&self) -> Option<u64> {
-        Some(self.later_run.load(Ordering::SeqCst)).filter(|generation| *generation > self.generation)
+    pub(crate) fn newer_generation(&self) -> Option<u64> {
+        Some(self.newer_generation.load(Ordering::SeqCst)).filter(|generation| *generation > self.generation)
     }
 
     /// Returns whether a peer has sent this run's state at an unpublished version. Nodes that accepted that version
     /// ignore this run's real updates.
-    pub(crate) fn is_spoken_for(&self) -> bool {
-        self.is_spoken_for.load(Ordering::SeqCst)
+    pub(crate) fn saw_forged_state(&self) -> bool {
+        self.saw_forged_state.load(Ordering::SeqCst)
     }
 
     /// Replaces the known nodes with chitchat's current set, which frees the digest space of nodes that it has
@@ -133,14 +133,14 @@ impl FrameRules {
 
     /// Validates and decodes a frame.
     pub(crate) fn check(&self, bytes: &[u8]) -> Result<ChitchatMessage, FrameError> {
-        let result = self.take_apart(bytes);
-        if result == Err(FrameError::SpeaksForUs) {
-            self.is_spoken_for.store(true, Ordering::SeqCst);
+        let result = self.validate(bytes);
+        if result == Err(FrameError::ForgedLocalState) {
+            self.saw_forged_state.store(true, Ordering::SeqCst);
         }
         result
     }
 
-    fn take_apart(&self, bytes: &[u8]) -> Result<ChitchatMessage, FrameError> {
+    fn validate(&self, bytes: &[u8]) -> Result<ChitchatMessage, FrameError> {
         if bytes.len() > MAX_FRAME_LEN {
             return Err(FrameError::TooLarge { len: bytes.len() });
         }
@@ -180,15 +180,15 @@ impl FrameRules {
         let mut new_ids = HashSet::new();
         let mut known = self.known.lock();
         for _ in 0..count {
-            let mut serialized_id = written_id(input)?;
+            let mut serialized_id = take_serialized_id(input)?;
             for field in ["a heartbeat", "a version", "a version"] {
-                check_count(read(input)?, field)?;
+                check_counter(read(input)?, field)?;
             }
             if !known.contains(serialized_id) {
                 new_ids.insert(serialized_id);
                 let id: ChitchatId = read(&mut serialized_id)?;
                 check_node(&id)?;
-                self.check_run(&id)?;
+                self.check_generation(&id)?;
             }
         }
         // This is the common case, and the only one whose speed matters.
@@ -205,19 +205,19 @@ impl FrameRules {
     }
 
     fn check_delta(&self, input: &mut &[u8]) -> Result<(), FrameError> {
-        let decompressed = unpack(input)?;
+        let decompressed = read_blocks(input)?;
         let mut input = decompressed.as_slice();
         let mut highest: Option<u64> = None;
         // The highest acceptable version for the current node.
-        let mut limit = MAX_COUNT;
+        let mut limit = MAX_COUNTER;
         while !input.is_empty() {
             // The operations are Node, KeyValue and SetMaxVersion.
             match read::<u8>(&mut input)? {
                 0 => {
                     let id: ChitchatId = read(&mut input)?;
-                    limit = self.check_subject(&id)?;
-                    let last_gc_version = check_count(read(&mut input)?, "a version")?;
-                    check_count(read(&mut input)?, "a version")?;
+                    limit = self.version_limit(&id)?;
+                    let last_gc_version = check_counter(read(&mut input)?, "a version")?;
+                    check_counter(read(&mut input)?, "a version")?;
                     check_limit(last_gc_version, limit)?;
                     highest = Some(0);
                 }
@@ -228,7 +228,7 @@ impl FrameRules {
                 2 => {
                     let previous =
                         highest.ok_or_else(|| malformed("a version precedes its node"))?;
-                    let version = check_count(read(&mut input)?, "a version")?;
+                    let version = check_counter(read(&mut input)?, "a version")?;
                     if version < previous {
                         return Err(FrameError::OutOfBounds {
                             what: "a maximum version",
@@ -244,24 +244,24 @@ impl FrameRules {
 
     /// Validates `id` and returns the highest version that a peer may send for it. For this run, that is the latest
     /// published version.
-    fn check_subject(&self, id: &ChitchatId) -> Result<u64, FrameError> {
+    fn version_limit(&self, id: &ChitchatId) -> Result<u64, FrameError> {
         check_node(id)?;
-        self.check_run(id)?;
-        let is_local = *id.node_id == *self.me.as_str() && id.generation_id == self.generation;
+        self.check_generation(id)?;
+        let is_local = *id.node_id == *self.local_id.as_str() && id.generation_id == self.generation;
         Ok(if is_local {
-            self.own_version.load(Ordering::SeqCst)
+            self.local_version.load(Ordering::SeqCst)
         } else {
-            MAX_COUNT
+            MAX_COUNTER
         })
     }
 
-    fn check_run(&self, id: &ChitchatId) -> Result<(), FrameError> {
+    fn check_generation(&self, id: &ChitchatId) -> Result<(), FrameError> {
         let generation = id.generation_id;
-        if *id.node_id != *self.me.as_str() || generation <= self.generation {
+        if *id.node_id != *self.local_id.as_str() || generation <= self.generation {
             return Ok(());
         }
-        self.later_run.fetch_max(generation, Ordering::SeqCst);
-        Err(FrameError::LaterRun { generation })
+        self.newer_generation.fetch_max(generation, Ordering::SeqCst);
+        Err(FrameError::NewerGeneration { generation })
     }
 }
 
@@ -269,14 +269,14 @@ fn check_limit(version: u64, limit: u64) -> Result<u64, FrameError> {
     if version <= limit {
         Ok(version)
     } else {
-        Err(FrameError::SpeaksForUs)
+        Err(FrameError::ForgedLocalState)
     }
 }
 
 fn check_value(input: &mut &[u8], previous: u64) -> Result<u64, FrameError> {
     let key: String = read(input)?;
     let value: String = read(input)?;
-    let version = check_count(read(input)?, "a version")?;
+    let version = check_counter(read(input)?, "a version")?;
     let status: u8 = read(input)?;
     if key.len() > MAX_KEY_LEN || value.len() > MAX_VALUE_LEN {
         return Err(FrameError::OutOfBounds { what: "a value" });
@@ -309,8 +309,8 @@ fn check_address(address: SocketAddr) -> Result<(), FrameError> {
     }
 }
 
-fn check_count(count: u64, field: &'static str) -> Result<u64, FrameError> {
-    if count < MAX_COUNT {
+fn check_counter(count: u64, field: &'static str) -> Result<u64, FrameError> {
+    if count < MAX_COUNTER {
         Ok(count)
     } else {
         Err(FrameError::OutOfBounds { what: field })
@@ -318,7 +318,7 @@ fn check_count(count: u64, field: &'static str) -> Result<u64, FrameError> {
 }
 
 /// Consumes a node ID from a digest and returns its serialized bytes.
-fn written_id<'a>(input: &mut &'a [u8]) -> Result<&'a [u8], FrameError> {
+fn take_serialized_id<'a>(input: &mut &'a [u8]) -> Result<&'a [u8], FrameError> {
     let start = *input;
     let name_len = usize::from(read::<u16>(input)?);
     // The generation has 8 bytes, and the port that follows the address has 2.
@@ -343,7 +343,7 @@ fn read<T: Deserializable>(input: &mut &[u8]) -> Result<T, FrameError> {
 }
 
 /// Consumes and decompresses the blocks of a delta.
-fn unpack(input: &mut &[u8]) -> Result<Vec<u8>, FrameError> {
+fn read_blocks(input: &mut &[u8]) -> Result<Vec<u8>, FrameError> {
     let mut decompressed = Vec::new();
     loop {
         // The block types are NoMoreBlocks, Compressed and Uncompressed.
@@ -361,7 +361,7 @@ fn unpack(input: &mut &[u8]) -> Result<Vec<u8>, FrameError> {
             2 => decompressed.extend_from_slice(bytes),
             _ => return Err(malformed("unknown block type")),
         }
-        if decompressed.len() > MAX_UNPACKED_LEN {
+        if decompressed.len() > MAX_DECOMPRESSED_LEN {
             return Err(FrameError::OutOfBounds {
                 what: "the decompressed length",
             });

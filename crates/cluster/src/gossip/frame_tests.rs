@@ -58,8 +58,8 @@ impl Message {
 #[derive(Debug)]
 enum Operation<'a> {
     Node(ChitchatId, u64, u64),
-    Value(&'a str, &'a str, u64, u8),
-    Last(u64),
+    KeyValue(&'a str, &'a str, u64, u8),
+    SetMaxVersion(u64),
 }
 
 impl Operation<'_> {
@@ -71,14 +71,14 @@ impl Operation<'_> {
                 last_gc_version.serialize(block);
                 from_version.serialize(block);
             }
-            Self::Value(key, value, version, status) => {
+            Self::KeyValue(key, value, version, status) => {
                 block.push(1);
                 (*key).to_owned().serialize(block);
                 (*value).to_owned().serialize(block);
                 version.serialize(block);
                 block.push(*status);
             }
-            Self::Last(version) => {
+            Self::SetMaxVersion(version) => {
                 block.push(2);
                 version.serialize(block);
             }
@@ -90,7 +90,7 @@ impl Operation<'_> {
     clippy::needless_pass_by_value,
     reason = "simplifies the call sites"
 )]
-fn refused(message: Message) -> FrameError {
+fn rejection(message: Message) -> FrameError {
     rules().check(&message.0).unwrap_err()
 }
 
@@ -103,8 +103,8 @@ fn valid_messages_are_accepted() {
     rules().check(&syn.0).unwrap();
     let operations = [
         Operation::Node(node("a", 1), 0, 0),
-        Operation::Value("zone", "b", 1, 0),
-        Operation::Last(4),
+        Operation::KeyValue("zone", "b", 1, 0),
+        Operation::SetMaxVersion(4),
     ];
     rules().check(&Message::new(2).delta(&operations).0).unwrap();
     rules()
@@ -118,11 +118,11 @@ fn valid_messages_are_accepted() {
 fn max_version_below_a_value_is_rejected() {
     let operations = [
         Operation::Node(node("a", 1), 0, 0),
-        Operation::Value("k", "v", 10, 0),
-        Operation::Last(5),
+        Operation::KeyValue("k", "v", 10, 0),
+        Operation::SetMaxVersion(5),
     ];
     assert_eq!(
-        refused(Message::new(2).delta(&operations)),
+        rejection(Message::new(2).delta(&operations)),
         FrameError::OutOfBounds {
             what: "a maximum version"
         }
@@ -137,52 +137,52 @@ fn max_version_below_a_value_panics_chitchat() {
         .put(&"shop".to_owned());
     let operations = [
         Operation::Node(node("a", 1), 0, 0),
-        Operation::Value("k", "v", 10, 0),
-        Operation::Last(5),
+        Operation::KeyValue("k", "v", 10, 0),
+        Operation::SetMaxVersion(5),
     ];
     let messages = [syn, Message::new(2).delta(&operations)];
     let messages =
         messages.map(|message| ChitchatMessage::deserialize(&mut message.0.as_slice()).unwrap());
-    assert!(!survives(messages.into()));
+    assert!(!chitchat_survives(messages.into()));
 }
 
 #[test]
 fn counters_near_overflow_are_rejected() {
     let operations = [
         Operation::Node(node("a", 1), 0, 0),
-        Operation::Value("k", "v", u64::MAX, 0),
+        Operation::KeyValue("k", "v", u64::MAX, 0),
     ];
     assert!(matches!(
-        refused(Message::new(2).delta(&operations)),
+        rejection(Message::new(2).delta(&operations)),
         FrameError::OutOfBounds { .. }
     ));
     let operations = [Operation::Node(node("a", 1), u64::MAX, 0)];
     assert!(matches!(
-        refused(Message::new(2).delta(&operations)),
+        rejection(Message::new(2).delta(&operations)),
         FrameError::OutOfBounds { .. }
     ));
     let syn = Message::new(0)
         .digest(&[(node("a", 1), [u64::MAX, 0, 0])])
         .put(&"shop".to_owned());
-    assert!(matches!(refused(syn), FrameError::OutOfBounds { .. }));
+    assert!(matches!(rejection(syn), FrameError::OutOfBounds { .. }));
     let syn = Message::new(0)
         .digest(&[(node("a", u64::MAX), [1, 0, 0])])
         .put(&"shop".to_owned());
-    assert!(matches!(refused(syn), FrameError::OutOfBounds { .. }));
+    assert!(matches!(rejection(syn), FrameError::OutOfBounds { .. }));
 }
 
 #[test]
 fn forged_local_state_is_rejected() {
     let operations = [
         Operation::Node(node("me", 5), 0, 0),
-        Operation::Value("claim", "9", 99, 0),
+        Operation::KeyValue("claim", "9", 99, 0),
     ];
     assert_eq!(
-        refused(Message::new(2).delta(&operations)),
-        FrameError::SpeaksForUs
+        rejection(Message::new(2).delta(&operations)),
+        FrameError::ForgedLocalState
     );
     // Peers may still hold this node's older generations.
-    let operations = [Operation::Node(node("me", 4), 0, 0), Operation::Last(3)];
+    let operations = [Operation::Node(node("me", 4), 0, 0), Operation::SetMaxVersion(3)];
     rules().check(&Message::new(2).delta(&operations).0).unwrap();
 }
 
@@ -190,41 +190,41 @@ fn forged_local_state_is_rejected() {
 #[test]
 fn only_published_local_versions_may_be_echoed() {
     let rules = rules();
-    rules.set_own_version(7);
+    rules.set_local_version(7);
     let echo = |version| {
         [
             Operation::Node(node("me", 5), 0, 6),
-            Operation::Value("apply", "…", version, 0),
+            Operation::KeyValue("apply", "…", version, 0),
         ]
     };
     let accepted = rules.check(&Message::new(2).delta(&echo(7)).0).unwrap();
-    assert!(survives(vec![accepted]));
+    assert!(chitchat_survives(vec![accepted]));
     let cases: [&[Operation<'_>]; 3] = [
         &echo(8),
-        &[Operation::Node(node("me", 5), 0, 6), Operation::Last(8)],
-        &[Operation::Node(node("me", 5), 8, 6), Operation::Last(7)],
+        &[Operation::Node(node("me", 5), 0, 6), Operation::SetMaxVersion(8)],
+        &[Operation::Node(node("me", 5), 8, 6), Operation::SetMaxVersion(7)],
     ];
     for operations in cases {
         let error = rules.check(&Message::new(2).delta(operations).0);
-        assert_eq!(error.unwrap_err(), FrameError::SpeaksForUs, "{operations:?}");
+        assert_eq!(error.unwrap_err(), FrameError::ForgedLocalState, "{operations:?}");
     }
 }
 
 #[test]
 fn forged_local_state_is_recorded() {
     let rules = rules();
-    rules.set_own_version(7);
+    rules.set_local_version(7);
     let echo = |version| {
         let operations = [
             Operation::Node(node("me", 5), 0, 6),
-            Operation::Last(version),
+            Operation::SetMaxVersion(version),
         ];
         Message::new(2).delta(&operations).0
     };
     rules.check(&echo(7)).unwrap();
-    assert!(!rules.is_spoken_for());
+    assert!(!rules.saw_forged_state());
     rules.check(&echo(8)).unwrap_err();
-    assert!(rules.is_spoken_for());
+    assert!(rules.saw_forged_state());
 }
 
 #[test]
@@ -236,23 +236,23 @@ fn newer_local_generation_is_recorded() {
             .put(&"shop".to_owned())
     };
     rules.check(&digest(5).0).unwrap();
-    assert_eq!(rules.later_run(), None);
+    assert_eq!(rules.newer_generation(), None);
     assert_eq!(
         rules.check(&digest(6).0).unwrap_err(),
-        FrameError::LaterRun { generation: 6 }
+        FrameError::NewerGeneration { generation: 6 }
     );
     let operations = [Operation::Node(node("me", 9), 0, 0)];
     assert_eq!(
         rules.check(&Message::new(2).delta(&operations).0).unwrap_err(),
-        FrameError::LaterRun { generation: 9 }
+        FrameError::NewerGeneration { generation: 9 }
     );
-    assert_eq!(rules.later_run(), Some(9));
+    assert_eq!(rules.newer_generation(), Some(9));
     // A generation that leaves no room for a successor is treated as forged.
     assert!(matches!(
         rules.check(&digest(1 << 61).0).unwrap_err(),
         FrameError::OutOfBounds { .. }
     ));
-    assert_eq!(rules.later_run(), Some(9));
+    assert_eq!(rules.newer_generation(), Some(9));
 }
 
 #[test]
@@ -281,7 +281,7 @@ fn digest_overflow_is_rejected() {
 #[test]
 fn foreign_oversized_and_malformed_frames_are_rejected() {
     assert!(matches!(
-        refused(Message::new(0).digest(&[]).put(&"other".to_owned())),
+        rejection(Message::new(0).digest(&[]).put(&"other".to_owned())),
         FrameError::OtherFleet { .. }
     ));
     assert!(matches!(
@@ -291,27 +291,27 @@ fn foreign_oversized_and_malformed_frames_are_rejected() {
     let syn = Message::new(0)
         .digest(&[(node("a b", 1), [1, 0, 0])])
         .put(&"shop".to_owned());
-    assert!(matches!(refused(syn), FrameError::BadNode(_)));
+    assert!(matches!(rejection(syn), FrameError::InvalidNodeId(_)));
     assert!(matches!(
-        refused(Message::new(3).put(&7_u8)),
+        rejection(Message::new(3).put(&7_u8)),
         FrameError::Malformed { .. }
     ));
     assert!(matches!(
-        refused(Message::new(9)),
+        rejection(Message::new(9)),
         FrameError::Malformed { .. }
     ));
     let long = "x".repeat(MAX_VALUE_LEN + 1);
     let operations = [
         Operation::Node(node("a", 1), 0, 0),
-        Operation::Value("k", &long, 1, 0),
+        Operation::KeyValue("k", &long, 1, 0),
     ];
     assert_eq!(
-        refused(Message::new(2).delta(&operations)),
+        rejection(Message::new(2).delta(&operations)),
         FrameError::OutOfBounds { what: "a value" }
     );
-    let orphan = [Operation::Value("k", "v", 1, 0)];
+    let orphan = [Operation::KeyValue("k", "v", 1, 0)];
     assert!(matches!(
-        refused(Message::new(2).delta(&orphan)),
+        rejection(Message::new(2).delta(&orphan)),
         FrameError::Malformed { .. }
     ));
 }
@@ -328,7 +328,7 @@ fn decompression_bomb_is_rejected() {
     }
     let message = message.put(&0_u8);
     assert_eq!(
-        refused(message),
+        rejection(message),
         FrameError::OutOfBounds {
             what: "the decompressed length"
         }
@@ -355,7 +355,7 @@ proptest! {
         for operations in &deltas {
             passed.extend(rules.check(&Message::new(2).delta(operations).0).ok());
         }
-        prop_assert!(survives(passed));
+        prop_assert!(chitchat_survives(passed));
     }
 }
 
@@ -366,19 +366,19 @@ fn deltas() -> impl Strategy<Value = Vec<Operation<'static>>> {
             collected,
             from
         )),
-        (0..3_usize, 0..12_u64, 0..4_u8).prop_map(|(key, version, status)| Operation::Value(
+        (0..3_usize, 0..12_u64, 0..4_u8).prop_map(|(key, version, status)| Operation::KeyValue(
             ["x", "y", "z"][key],
             "v",
             version,
             status
         )),
-        (0..12_u64).prop_map(Operation::Last),
+        (0..12_u64).prop_map(Operation::SetMaxVersion),
     ];
     prop::collection::vec(operation, 0..6)
 }
 
 /// Feeds `messages` to a real chitchat instance, and returns whether it processes all of them without panicking.
-fn survives(messages: Vec<ChitchatMessage>) -> bool {
+fn chitchat_survives(messages: Vec<ChitchatMessage>) -> bool {
     let runtime = tokio::runtime::Builder::new_current_thread()
         .enable_all()
         .build()
@@ -386,7 +386,7 @@ fn survives(messages: Vec<ChitchatMessage>) -> bool {
     runtime.block_on(async move {
         let (sender, frames) = tokio::sync::mpsc::channel(64);
         let processed = Arc::new(tokio::sync::Notify::new());
-        let transport = super::super::GossipTransport::new(Arc::new(Nowhere), frames, processed);
+        let transport = super::super::GossipTransport::new(Arc::new(DiscardingSender), frames, processed);
         let config = chitchat::ChitchatConfig {
             chitchat_id: node("me", 5),
             cluster_id: "shop".into(),
@@ -417,8 +417,8 @@ fn survives(messages: Vec<ChitchatMessage>) -> bool {
     })
 }
 
-struct Nowhere;
+struct DiscardingSender;
 
-impl super::super::Carrier for Nowhere {
-    fn carry(&self, _to: SocketAddr, _frame: bytes::Bytes, _is_opening: bool) {}
+impl super::super::FrameSender for DiscardingSender {
+    fn send_frame(&self, _to: SocketAddr, _frame: bytes::Bytes, _is_opening: bool) {}
 }

@@ -19,11 +19,11 @@ const CAPACITY: usize = 256;
 
 /// The number of consecutive rejected frames that closes a peer's stream. A single rejection may be transient, but a
 /// series indicates an incompatible peer.
-const MAX_REFUSED_IN_A_ROW: u32 = 8;
+const MAX_CONSECUTIVE_REJECTIONS: u32 = 8;
 
 /// The reason why a gossip stream ended without the peer closing it.
 #[derive(Debug, thiserror::Error)]
-pub(crate) enum Refused {
+pub(crate) enum GossipStreamError {
     #[error("rejected a gossip frame: {0}")]
     Frame(#[from] FrameError),
     #[error("this agent is stopping")]
@@ -38,7 +38,7 @@ pub(crate) struct Inbox {
     rules: FrameRules,
     frames: mpsc::Sender<(SocketAddr, ChitchatMessage)>,
     openings: mpsc::Sender<(NodeId, SocketAddr)>,
-    refused: Arc<AtomicU64>,
+    rejected: Arc<AtomicU64>,
     received_bytes: Arc<AtomicU64>,
     stop: CancellationToken,
 }
@@ -60,7 +60,7 @@ impl Inbox {
             rules,
             frames,
             openings,
-            refused: Arc::default(),
+            rejected: Arc::default(),
             received_bytes: Arc::default(),
             stop,
         };
@@ -74,8 +74,8 @@ impl Inbox {
     }
 
     /// Returns the total number of rejected frames.
-    pub(crate) fn refused(&self) -> u64 {
-        self.refused.load(Ordering::Relaxed)
+    pub(crate) fn rejected(&self) -> u64 {
+        self.rejected.load(Ordering::Relaxed)
     }
 
     pub(crate) fn received_bytes(&self) -> u64 {
@@ -83,55 +83,55 @@ impl Inbox {
     }
 
     /// Accepts a stream that `peer` opened. Returns `None` during shutdown.
-    pub(crate) fn open(&self, peer: NodeId, address: SocketAddr) -> Option<Delivery> {
+    pub(crate) fn open(&self, peer: NodeId, address: SocketAddr) -> Option<FrameReceiver> {
         if self.stop.is_cancelled() {
             return None;
         }
         // If the channel is full, the driver discovers the peer through its gossip instead.
         let _ = self.openings.try_send((peer.clone(), address));
-        Some(self.deliver_from(peer, address))
+        Some(self.receiver_for(peer, address))
     }
 
     /// Returns a receiver for the frames that `peer` sends on an outgoing connection to `address`.
-    pub(crate) fn deliver_from(&self, peer: NodeId, address: SocketAddr) -> Delivery {
-        Delivery {
+    pub(crate) fn receiver_for(&self, peer: NodeId, address: SocketAddr) -> FrameReceiver {
+        FrameReceiver {
             inbox: self.clone(),
             peer,
             address,
-            refused_in_a_row: 0,
+            consecutive_rejections: 0,
         }
     }
 }
 
 /// Forwards one peer's frames to the inbox.
 #[derive(Debug)]
-pub(crate) struct Delivery {
+pub(crate) struct FrameReceiver {
     inbox: Inbox,
     peer: NodeId,
     address: SocketAddr,
-    refused_in_a_row: u32,
+    consecutive_rejections: u32,
 }
 
-impl Delivery {
+impl FrameReceiver {
     /// Forwards frames until the peer closes the stream, too many consecutive frames are rejected, or the agent stops.
     pub(crate) async fn run(
         &mut self,
         frames: &mut Streaming<proto::Frame>,
-    ) -> Result<(), Refused> {
+    ) -> Result<(), GossipStreamError> {
         loop {
             let next = tokio::select! {
-                () = self.inbox.stop.cancelled() => return Err(Refused::Stopping),
+                () = self.inbox.stop.cancelled() => return Err(GossipStreamError::Stopping),
                 next = frames.message() => next,
             };
             match next {
                 Ok(Some(frame)) => self.deliver(frame).await?,
                 Ok(None) => return Ok(()),
-                Err(status) => return Err(self.broken(status)),
+                Err(status) => return Err(self.stream_error(status)),
             }
         }
     }
 
-    async fn deliver(&mut self, frame: proto::Frame) -> Result<(), Refused> {
+    async fn deliver(&mut self, frame: proto::Frame) -> Result<(), GossipStreamError> {
         let checked = match frame.content {
             Some(proto::frame::Content::Gossip(bytes)) => {
                 let received = &self.inbox.received_bytes;
@@ -147,37 +147,37 @@ impl Delivery {
         };
         let message = match checked {
             Ok(message) => message,
-            Err(error) => return self.refuse(error),
+            Err(error) => return self.reject(error),
         };
-        self.refused_in_a_row = 0;
+        self.consecutive_rejections = 0;
         self.inbox
             .frames
             .send((self.address, message))
             .await
-            .map_err(|_| Refused::Stopping)
+            .map_err(|_| GossipStreamError::Stopping)
     }
 
     /// Drops a frame, which gossip tolerates. Fails after too many consecutive rejections.
-    fn refuse(&mut self, error: FrameError) -> Result<(), Refused> {
-        self.count(&error);
-        self.refused_in_a_row += 1;
-        if self.refused_in_a_row >= MAX_REFUSED_IN_A_ROW {
+    fn reject(&mut self, error: FrameError) -> Result<(), GossipStreamError> {
+        self.record_rejection(&error);
+        self.consecutive_rejections += 1;
+        if self.consecutive_rejections >= MAX_CONSECUTIVE_REJECTIONS {
             return Err(error.into());
         }
         Ok(())
     }
 
     /// Converts a stream error. Tonic rejects oversized messages before they become frames, so they are counted here.
-    fn broken(&self, status: tonic::Status) -> Refused {
+    fn stream_error(&self, status: tonic::Status) -> GossipStreamError {
         if status.code() == tonic::Code::OutOfRange {
-            self.count(&status);
+            self.record_rejection(&status);
         }
-        Refused::Broken(Box::new(status))
+        GossipStreamError::Broken(Box::new(status))
     }
 
     /// Counts a rejection. Logs only at powers of two and multiples of 1,000, because a peer can cause many.
-    fn count(&self, error: &dyn std::fmt::Display) {
-        let count = self.inbox.refused.fetch_add(1, Ordering::Relaxed) + 1;
+    fn record_rejection(&self, error: &dyn std::fmt::Display) {
+        let count = self.inbox.rejected.fetch_add(1, Ordering::Relaxed) + 1;
         if count.is_power_of_two() || count.is_multiple_of(1000) {
             tracing::warn!(peer = %self.peer, %error, count, "rejected a gossip frame");
         }

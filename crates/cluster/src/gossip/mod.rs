@@ -3,7 +3,7 @@
 //! Chitchat expects datagrams and addresses. Here each message is a frame of the streaming RPC `Peer.Gossip` on the
 //! connection to the peer, so every sender is authenticated by its certificate.
 //!
-//! - [`frame`] validates messages, because some would make chitchat panic.
+//! - [`layout`] validates messages, because some would make chitchat panic.
 //! - [`socket`] implements chitchat's `Transport` and `Socket`.
 //! - [`inbox`] merges the validated frames of all peers into one queue for chitchat.
 
@@ -12,5 +12,5 @@ mod inbox;
 mod socket;
 
 pub(crate) use frame::{FrameError, FrameRules};
-pub(crate) use inbox::{Delivery, Inbox, Refused};
-pub(crate) use socket::{Carrier, GossipTransport};
+pub(crate) use inbox::{FrameReceiver, Inbox, GossipStreamError};
+pub(crate) use socket::{FrameSender, GossipTransport};

@@ -13,19 +13,19 @@ use tokio::sync::{Notify, mpsc};
 use crate::limits::MAX_FRAME_LEN;
 
 /// Sends frames to peers without blocking. A frame is dropped if the queue is full, as a datagram would be.
-pub(crate) trait Carrier: Send + Sync + 'static {
+pub(crate) trait FrameSender: Send + Sync + 'static {
     /// Queues a frame for `to`. A frame that opens an exchange (a `Syn`) may be redirected to another peer.
-    fn carry(&self, to: SocketAddr, frame: Bytes, is_opening: bool);
+    fn send_frame(&self, to: SocketAddr, frame: Bytes, is_opening: bool);
 }
 
 /// A chitchat transport that can be opened only once.
 pub(crate) struct GossipTransport<C> {
-    carrier: Arc<C>,
+    sender: Arc<C>,
     frames: Mutex<Option<mpsc::Receiver<(SocketAddr, ChitchatMessage)>>>,
     processed: Arc<Notify>,
 }
 
-impl<C: Carrier> GossipTransport<C> {
+impl<C: FrameSender> GossipTransport<C> {
     /// Creates the transport. `processed` is notified whenever chitchat has processed a message.
     pub(crate) fn new(
         sender: Arc<C>,
@@ -33,7 +33,7 @@ impl<C: Carrier> GossipTransport<C> {
         processed: Arc<Notify>,
     ) -> Self {
         Self {
-            carrier: sender,
+            sender,
             frames: Mutex::new(Some(frames)),
             processed,
         }
@@ -41,12 +41,12 @@ impl<C: Carrier> GossipTransport<C> {
 }
 
 #[async_trait]
-impl<C: Carrier> Transport for GossipTransport<C> {
+impl<C: FrameSender> Transport for GossipTransport<C> {
     async fn open(&self, _listen_addr: SocketAddr) -> anyhow::Result<Box<dyn Socket>> {
         let frames = self.frames.lock().take();
         let frames = frames.ok_or_else(|| anyhow::anyhow!("the gossip transport is already open"))?;
         Ok(Box::new(GossipSocket {
-            carrier: Arc::clone(&self.carrier),
+            sender: Arc::clone(&self.sender),
             frames,
             processed: Arc::clone(&self.processed),
         }))
@@ -54,13 +54,13 @@ impl<C: Carrier> Transport for GossipTransport<C> {
 }
 
 struct GossipSocket<C> {
-    carrier: Arc<C>,
+    sender: Arc<C>,
     frames: mpsc::Receiver<(SocketAddr, ChitchatMessage)>,
     processed: Arc<Notify>,
 }
 
 #[async_trait]
-impl<C: Carrier> Socket for GossipSocket<C> {
+impl<C: FrameSender> Socket for GossipSocket<C> {
     async fn send(&mut self, to: SocketAddr, message: ChitchatMessage) -> anyhow::Result<()> {
         let is_opening = matches!(message, ChitchatMessage::Syn { .. });
         let bytes = message.serialize_to_vec();
@@ -71,7 +71,7 @@ impl<C: Carrier> Socket for GossipSocket<C> {
             );
             return Ok(());
         }
-        self.carrier.carry(to, Bytes::from(bytes), is_opening);
+        self.sender.send_frame(to, Bytes::from(bytes), is_opening);
         Ok(())
     }
 

@@ -18,48 +18,48 @@ use tonic::{Code, Status};
 use super::{LinkStatus, Links, QUEUE_LEN, gossip_frame};
 use crate::exchange::client::peer_client;
 use crate::exchange::wire;
-use crate::gossip::Refused;
+use crate::gossip::GossipStreamError;
 use crate::proto;
-use crate::view::{LinkState, Side};
+use crate::view::{LinkState, ConnectionSide};
 
 /// The disconnection reason if the peer closed the stream cleanly.
-const ENDED: &str = "the peer closed the gossip stream";
+const CLOSED_BY_PEER: &str = "the peer closed the gossip stream";
 
 /// Consecutive connections shorter than this count as failures.
-const SHORT_LIVED: Duration = Duration::from_secs(1);
+const MIN_STABLE_DURATION: Duration = Duration::from_secs(1);
 
-pub(super) struct Runner {
+pub(super) struct LinkRunner {
     pub(super) links: Arc<Links>,
     pub(super) address: SocketAddr,
     pub(super) frames: mpsc::Receiver<Bytes>,
-    pub(super) hurry: Arc<Notify>,
+    pub(super) retry_now: Arc<Notify>,
     pub(super) stop: CancellationToken,
     pub(super) backoff: Backoff,
     /// The last logged certificate error, so that it is logged only once.
-    pub(super) told: Option<String>,
+    pub(super) last_logged_error: Option<String>,
 }
 
-impl Runner {
+impl LinkRunner {
     pub(super) async fn run(mut self) {
         let stop = self.stop.clone();
         tokio::select! {
             () = stop.cancelled() => {}
-            () = self.keep_up() => {}
+            () = self.reconnect_loop() => {}
         }
     }
 
-    async fn keep_up(&mut self) {
+    async fn reconnect_loop(&mut self) {
         let mut was_short = false;
         loop {
             match self.links.network.connect(self.address).await {
                 Ok(connection) => {
                     if connection.peer == self.links.network.identity() {
-                        self.links.set_own(self.address);
+                        self.links.mark_local(self.address);
                         return;
                     }
                     let connected_at = Instant::now();
-                    self.be_connected(connection).await;
-                    let is_short = connected_at.elapsed() < SHORT_LIVED;
+                    self.run_connection(connection).await;
+                    let is_short = connected_at.elapsed() < MIN_STABLE_DURATION;
                     let is_flapping = std::mem::replace(&mut was_short, is_short) && is_short;
                     if !is_flapping {
                         // The peer may have just exited, even right after starting. An immediate retry detects that.
@@ -69,22 +69,22 @@ impl Runner {
                 }
                 Err(error) => {
                     was_short &= !error.is_refused();
-                    self.fail(&error);
+                    self.record_failure(&error);
                 }
             }
-            self.rest().await;
+            self.wait_before_retry().await;
         }
     }
 
-    async fn rest(&mut self) {
+    async fn wait_before_retry(&mut self) {
         let jitter = rand::rng().random_range(0.5..1.0);
-        let delay = self.backoff.failed().mul_f64(jitter);
+        let delay = self.backoff.next_delay().mul_f64(jitter);
         // Both the timeout and the notification mean that it is time to retry.
-        let _ = tokio::time::timeout(delay, self.hurry.notified()).await;
+        let _ = tokio::time::timeout(delay, self.retry_now.notified()).await;
     }
 
     /// Exchanges gossip until the connection closes.
-    async fn be_connected(&mut self, connection: Connection) {
+    async fn run_connection(&mut self, connection: Connection) {
         let Connection { channel, peer } = connection;
         let peer = peer.node_id().cloned();
         let peer_id = peer.clone();
@@ -93,8 +93,8 @@ impl Runner {
             .clone()
             .and_then(|peer| self.links.network.connect_lazy(self.address, &peer).ok());
         tracing::debug!(address = %self.address, ?peer, "connected");
-        self.told = None;
-        self.links.set(self.address, |status| {
+        self.last_logged_error = None;
+        self.links.update_status(self.address, |status| {
             *status = LinkStatus {
                 state: LinkState::Connected,
                 peer,
@@ -103,19 +103,19 @@ impl Runner {
         });
         // Frames queued while disconnected are stale.
         while self.frames.try_recv().is_ok() {}
-        let result = self.carry_both_ways(channel.clone(), peer_id).await;
+        let result = self.gossip_both_ways(channel.clone(), peer_id).await;
         let reason = match result {
-            Err(status) if status.code() == Code::Unimplemented => self.carry_gossip(channel).await,
+            Err(status) if status.code() == Code::Unimplemented => self.gossip_one_way(channel).await,
             Err(status) => status.message().to_owned(),
-            Ok(()) => ENDED.to_owned(),
+            Ok(()) => CLOSED_BY_PEER.to_owned(),
         };
         tracing::debug!(address = %self.address, reason, "disconnected");
         let since = Instant::now();
-        self.links.set(self.address, |status| {
+        self.links.update_status(self.address, |status| {
             status.state = LinkState::Unreachable {
                 since,
                 reason,
-                refused_by: None,
+                rejected_by: None,
             };
             // The peer may still accept RPCs after the gossip stream has closed.
             status.channel = lazy_channel;
@@ -126,7 +126,7 @@ impl Runner {
     fn open(&self) -> (mpsc::Sender<proto::Frame>, ReceiverStream<proto::Frame>) {
         let (outgoing, stream) = mpsc::channel(QUEUE_LEN);
         // A new channel always has capacity.
-        let _ = outgoing.try_send(wire::opening(self.links.own_address));
+        let _ = outgoing.try_send(wire::opening(self.links.local_address));
         (outgoing, ReceiverStream::new(stream))
     }
 
@@ -134,7 +134,7 @@ impl Runner {
     ///
     /// # Errors
     /// Returns the status that ended the stream. Agents that support only one-way gossip return `UNIMPLEMENTED`.
-    async fn carry_both_ways(
+    async fn gossip_both_ways(
         &mut self,
         channel: Channel,
         peer: Option<NodeId>,
@@ -149,12 +149,12 @@ impl Runner {
                 while incoming.message().await?.is_some() {}
                 return Ok(());
             };
-            let mut receiver = inbox.deliver_from(peer, address);
+            let mut receiver = inbox.receiver_for(peer, address);
             receiver
                 .run(&mut incoming)
                 .await
                 .map_err(|error| match error {
-                    Refused::Broken(status) => *status,
+                    GossipStreamError::Broken(status) => *status,
                     other => Status::aborted(other.to_string()),
                 })
         };
@@ -171,7 +171,7 @@ impl Runner {
     }
 
     /// Sends one-way gossip to an older agent, and returns the reason why the stream ended.
-    async fn carry_gossip(&mut self, channel: Channel) -> String {
+    async fn gossip_one_way(&mut self, channel: Channel) -> String {
         let (outgoing, stream) = self.open();
         let mut client = peer_client(channel);
         let call = client.gossip(stream);
@@ -179,7 +179,7 @@ impl Runner {
         loop {
             tokio::select! {
                 result = &mut call => return match result {
-                    Ok(_) => ENDED.to_owned(),
+                    Ok(_) => CLOSED_BY_PEER.to_owned(),
                     Err(status) => status.message().to_owned(),
                 },
                 Some(frame) = self.frames.recv() => {
@@ -190,10 +190,10 @@ impl Runner {
         }
     }
 
-    fn fail(&mut self, error: &ConnectError) {
-        self.tell(error);
+    fn record_failure(&mut self, error: &ConnectError) {
+        self.log_failure(error);
         let now = Instant::now();
-        self.links.set(self.address, |status| {
+        self.links.update_status(self.address, |status| {
             status.channel = None;
             let since = match (&status.state, error.is_refused()) {
                 (LinkState::Refused { since }, true)
@@ -205,9 +205,9 @@ impl Runner {
                 false => LinkState::Unreachable {
                     since,
                     reason: error.to_string(),
-                    refused_by: match error {
-                        ConnectError::RefusedByUs { .. } => Some(Side::Us),
-                        ConnectError::RefusedByThem { .. } => Some(Side::Them),
+                    rejected_by: match error {
+                        ConnectError::RejectedLocally { .. } => Some(ConnectionSide::Local),
+                        ConnectError::RejectedByPeer { .. } => Some(ConnectionSide::Remote),
                         _ => None,
                     },
                 },
@@ -216,15 +216,15 @@ impl Runner {
     }
 
     /// Logs a connection failure. A rejected certificate does not resolve itself, so it is logged once as a warning.
-    fn tell(&mut self, error: &ConnectError) {
+    fn log_failure(&mut self, error: &ConnectError) {
         let message = error.to_string();
         match error {
-            ConnectError::RefusedByUs { refusal, .. }
-            | ConnectError::RefusedByThem { refusal, .. }
-                if self.told.as_ref() != Some(&message) =>
+            ConnectError::RejectedLocally { refusal, .. }
+            | ConnectError::RejectedByPeer { refusal, .. }
+                if self.last_logged_error.as_ref() != Some(&message) =>
             {
                 tracing::warn!(address = %self.address, "{message}; {}", refusal.remedy());
-                self.told = Some(message);
+                self.last_logged_error = Some(message);
             }
             _ => tracing::debug!(address = %self.address, "connection failed: {message}"),
         }

@@ -9,22 +9,22 @@ pub mod rules;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use hafleet_model::{Document, DocumentKind, Stamp};
+use hafleet_model::{Document, DocumentKind, RevisionId};
 use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 
 use crate::documents::{AdoptError, Documents};
-use crate::exchange::client::{AskError, Peer};
+use crate::exchange::client::{PeerCallError, PeerHandle};
 use crate::links::Links;
 use crate::storage::offload;
 use crate::store::StoreError;
 use crate::view::View;
-use rules::{Course, Fetch, Next, take_in};
+use rules::{RepairState, RevisionFetch, RepairAction, adopt_fetched};
 
 /// The timeout per fetch, long enough for the largest document on a slow network.
-const FETCH_DEADLINE: Duration = Duration::from_secs(60);
+const FETCH_TIMEOUT: Duration = Duration::from_secs(60);
 /// The number of revisions fetched for one document before the next document is served.
-const BATCH: usize = 64;
+const BATCH_SIZE: usize = 64;
 
 /// An error from fetching or adopting a revision.
 #[derive(Debug, thiserror::Error)]
@@ -32,7 +32,7 @@ pub enum RepairError {
     #[error("no peer that has the revision is connected")]
     NoHolder,
     #[error(transparent)]
-    Ask(#[from] AskError),
+    Call(#[from] PeerCallError),
     #[error("cannot adopt the fetched revision: {0}")]
     Adopt(AdoptError),
     #[error("the revision belongs to another fleet and was kept as a conflict")]
@@ -46,7 +46,7 @@ pub enum RepairError {
 /// Fetches and adopts the newest revision that `peer` has.
 pub(crate) async fn fetch_newest(
     documents: &Arc<Documents>,
-    peer: Peer,
+    peer: PeerHandle,
     kind: DocumentKind,
 ) -> Result<(), RepairError> {
     fetch(documents, peer, kind, None).await
@@ -54,31 +54,31 @@ pub(crate) async fn fetch_newest(
 
 async fn fetch(
     documents: &Arc<Documents>,
-    mut peer: Peer,
+    mut peer: PeerHandle,
     kind: DocumentKind,
-    revision_id: Option<Stamp>,
+    revision_id: Option<RevisionId>,
 ) -> Result<(), RepairError> {
     let (document, ancestry) = peer.fetch(kind, revision_id).await?;
-    let document = complete(documents, &mut peer, document).await?;
+    let document = fetch_missing_texts(documents, &mut peer, document).await?;
     let documents = Arc::clone(documents);
-    let result = offload(move || take_in(&documents, document, &ancestry)).await;
+    let result = offload(move || adopt_fetched(&documents, document, &ancestry)).await;
     result.ok_or(RepairError::Stopping)?
 }
 
 /// Adds the attached files to `document`, fetching from `peer` those that are not stored locally.
-pub(crate) async fn complete(
+pub(crate) async fn fetch_missing_texts(
     documents: &Arc<Documents>,
-    peer: &mut Peer,
+    peer: &mut PeerHandle,
     document: Document,
 ) -> Result<Document, RepairError> {
-    if document.lacking().is_empty() {
+    if document.missing_attachments().is_empty() {
         return Ok(document);
     }
     let documents = Arc::clone(documents);
-    let document = offload(move || documents.complete(document)).await;
+    let document = offload(move || documents.attach_texts(document)).await;
     let document = document.ok_or(RepairError::Stopping)??;
-    let texts = peer.texts(&document.lacking()).await?;
-    Ok(document.with(&texts))
+    let texts = peer.texts(&document.missing_attachments()).await?;
+    Ok(document.with_attachments(&texts))
 }
 
 /// The task that keeps this node's documents up to date with its peers'.
@@ -97,15 +97,15 @@ impl Repairer {
     pub(crate) async fn run(mut self) {
         tokio::select! {
             () = self.stop.cancelled() => return,
-            () = self.documents.revocation_check().over() => {}
+            () = self.documents.revocation_check().finished() => {}
         }
         let mut states =
-            DocumentKind::ALL.map(|kind| Course::new(kind, self.grace, self.interval));
+            DocumentKind::ALL.map(|kind| RepairState::new(kind, self.grace, self.interval));
         loop {
             let mut wait = self.interval;
             let view = Arc::clone(&self.view.borrow_and_update());
             for state in &mut states {
-                if let Some(delay) = self.attend(state, &view).await {
+                if let Some(delay) = self.repair_document(state, &view).await {
                     wait = wait.min(delay);
                 }
             }
@@ -119,13 +119,13 @@ impl Repairer {
 
     /// Performs the fetches that are due for one document. Returns the delay until the next attempt, if one is
     /// scheduled.
-    async fn attend(&self, state: &mut Course, view: &View) -> Option<Duration> {
-        for _ in 0..BATCH {
+    async fn repair_document(&self, state: &mut RepairState, view: &View) -> Option<Duration> {
+        for _ in 0..BATCH_SIZE {
             match state.next(view, &self.documents, Instant::now()) {
-                Next::Wait(delay) => return delay,
-                Next::Fetch(mut fetch) => {
-                    let is_fetched = self.carry_out(&mut fetch).await;
-                    state.ended(fetch, is_fetched, Instant::now());
+                RepairAction::Wait(delay) => return delay,
+                RepairAction::Fetch(mut fetch) => {
+                    let is_fetched = self.fetch_from_holders(&mut fetch).await;
+                    state.on_fetch_finished(fetch, is_fetched, Instant::now());
                 }
             }
             if self.stop.is_cancelled() {
@@ -135,17 +135,17 @@ impl Repairer {
         Some(Duration::ZERO)
     }
 
-    async fn carry_out(&self, fetch: &mut Fetch) -> bool {
+    async fn fetch_from_holders(&self, fetch: &mut RevisionFetch) -> bool {
         while let Some(channel) = fetch.next_holder(|holder| self.links.channel(holder)) {
-            let peer = Peer::new(channel, FETCH_DEADLINE);
-            let (kind, revision_id) = (fetch.kind(), fetch.stamp());
+            let peer = PeerHandle::new(channel, FETCH_TIMEOUT);
+            let (kind, revision_id) = (fetch.kind(), fetch.revision_id());
             let fetched = tokio::select! {
                 () = self.stop.cancelled() => Err(RepairError::Stopping),
                 fetched = self::fetch(&self.documents, peer, kind, Some(revision_id)) => fetched,
             };
             match fetched {
                 Ok(()) => return true,
-                Err(error) => fetch.failed(error),
+                Err(error) => fetch.record_failure(error),
             }
         }
         false

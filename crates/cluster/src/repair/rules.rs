@@ -4,21 +4,21 @@ use std::collections::{HashSet, VecDeque};
 use std::time::{Duration, Instant};
 
 use hafleet_kit::Backoff;
-use hafleet_model::{Document, DocumentKind, NodeId, Stamp};
+use hafleet_model::{Document, DocumentKind, NodeId, RevisionId};
 
 use super::RepairError;
-use crate::documents::{AdoptError, Documents, Outcome};
-use crate::exchange::client::AskError;
+use crate::documents::{AdoptError, Documents, AdoptOutcome};
+use crate::exchange::client::PeerCallError;
 use crate::view::{View, held_by_peers};
 use crate::write::rules::live_peers;
 
-const LONGEST_PAUSE: Duration = Duration::from_secs(30);
+const MAX_BACKOFF: Duration = Duration::from_secs(30);
 
 /// The caller's next action for a document.
 #[derive(Debug)]
-pub enum Next {
+pub enum RepairAction {
     /// Perform this fetch, then call [`RepairState::on_fetch_finished`].
-    Fetch(Fetch),
+    Fetch(RevisionFetch),
     /// Wait until the view changes or the duration elapses.
     Wait(Option<Duration>),
 }
@@ -26,21 +26,21 @@ pub enum Next {
 /// An attempt to fetch one revision from a list of peers in turn. The result is "not found" only if every peer responds
 /// with that.
 #[derive(Debug)]
-pub struct Fetch {
+pub struct RevisionFetch {
     kind: DocumentKind,
-    stamp: Stamp,
+    revision_id: RevisionId,
     holders: VecDeque<NodeId>,
     failure: Option<RepairError>,
     is_backfill: bool,
 }
 
-impl Fetch {
+impl RevisionFetch {
     pub fn kind(&self) -> DocumentKind {
         self.kind
     }
 
-    pub fn stamp(&self) -> Stamp {
-        self.stamp
+    pub fn revision_id(&self) -> RevisionId {
+        self.revision_id
     }
 
     /// Returns a connection to the next peer for which `connect` succeeds. After `None`, [`RevisionFetch::into_error`]
@@ -51,30 +51,30 @@ impl Fetch {
         while let Some(holder) = self.holders.pop_front() {
             match connect(&holder) {
                 Some(connection) => return Some(connection),
-                None => self.failed(RepairError::NoHolder),
+                None => self.record_failure(RepairError::NoHolder),
             }
         }
         None
     }
 
     /// Records the current peer's failure, keeping the most informative error.
-    pub fn failed(&mut self, error: RepairError) {
-        let is_superseded = |failure: &RepairError| says(failure) <= says(&error);
+    pub fn record_failure(&mut self, error: RepairError) {
+        let is_superseded = |failure: &RepairError| error_rank(failure) <= error_rank(&error);
         if self.failure.as_ref().is_none_or(is_superseded) {
             self.failure = Some(error);
         }
     }
 
     /// Returns the most informative error.
-    pub fn failure(self) -> RepairError {
+    pub fn into_error(self) -> RepairError {
         self.failure.unwrap_or(RepairError::NoHolder)
     }
 }
 
 /// Ranks an error by how informative it is. "Not found" ranks lowest, because it says nothing about the other peers.
-fn says(failure: &RepairError) -> u8 {
+fn error_rank(failure: &RepairError) -> u8 {
     match failure {
-        RepairError::Ask(AskError::NotFound) => 0,
+        RepairError::Call(PeerCallError::NotFound) => 0,
         RepairError::NoHolder => 1,
         _ => 2,
     }
@@ -82,62 +82,62 @@ fn says(failure: &RepairError) -> u8 {
 
 /// The repair progress of one document.
 #[derive(Debug)]
-pub struct Course {
+pub struct RepairState {
     kind: DocumentKind,
     /// How long to wait for a push before fetching the revision.
     grace: Duration,
     /// The revision to fetch, and the time when it was first seen.
-    wanted: Option<(Stamp, Instant)>,
+    target: Option<(RevisionId, Instant)>,
     /// The earliest retry time after a failure.
-    pause: Option<Instant>,
+    retry_at: Option<Instant>,
     backoff: Backoff,
     /// A set of peers, and the missing revisions that none of them has any more.
-    unobtainable: (Vec<NodeId>, HashSet<Stamp>),
+    unobtainable: (Vec<NodeId>, HashSet<RevisionId>),
 }
 
-impl Course {
+impl RepairState {
     /// Creates the state for `kind`. A push has `grace` to arrive before the revision is fetched, and `interval` is the
     /// caller's polling interval.
     pub fn new(kind: DocumentKind, grace: Duration, interval: Duration) -> Self {
         Self {
             kind,
             grace,
-            wanted: None,
-            pause: None,
-            backoff: Backoff::new(interval * 2, LONGEST_PAUSE),
+            target: None,
+            retry_at: None,
+            backoff: Backoff::new(interval * 2, MAX_BACKOFF),
             unobtainable: (Vec::new(), HashSet::new()),
         }
     }
 
     /// Returns the next action.
-    pub fn next(&mut self, view: &View, documents: &Documents, now: Instant) -> Next {
-        let retry_at = self.pause;
-        let Some((revision_id, holders)) = self.wanted(view, documents) else {
-            self.wanted = None;
+    pub fn next(&mut self, view: &View, documents: &Documents, now: Instant) -> RepairAction {
+        let retry_at = self.retry_at;
+        let Some((revision_id, holders)) = self.find_target(view, documents) else {
+            self.target = None;
             if let Some(until) = retry_at.filter(|until| now < *until) {
-                return Next::Wait(Some(until - now));
+                return RepairAction::Wait(Some(until - now));
             }
             return self.backfill(view, documents);
         };
         let since = self
-            .wanted
+            .target
             .filter(|(target, _)| *target == revision_id)
             .map_or(now, |(_, since)| since);
-        self.wanted = Some((revision_id, since));
+        self.target = Some((revision_id, since));
         let due = (since + self.grace).max(retry_at.unwrap_or(since));
         if now < due {
-            return Next::Wait(Some(due - now));
+            return RepairAction::Wait(Some(due - now));
         }
-        Next::Fetch(self.fetch(revision_id, holders, false))
+        RepairAction::Fetch(self.fetch(revision_id, holders, false))
     }
 
     /// Returns the highest peer revision that is newer than the local head or diverges from it, and the peers that have
     /// it.
-    fn wanted(&self, view: &View, documents: &Documents) -> Option<(Stamp, Vec<NodeId>)> {
+    fn find_target(&self, view: &View, documents: &Documents) -> Option<(RevisionId, Vec<NodeId>)> {
         let kind = self.kind;
-        let local_head = documents.newest(kind).map(|document| document.stamp());
+        let local_head = documents.newest(kind).map(|document| document.revision_id());
         let held = held_by_peers(view, documents).remove(&kind)?;
-        let is_needed = |revision_id: &Stamp| match local_head {
+        let is_needed = |revision_id: &RevisionId| match local_head {
             None => true,
             // A lower digest under the same revision number must be fetched as a conflict, unless the document retains
             // no conflicts.
@@ -150,7 +150,7 @@ impl Course {
     }
 
     /// Returns a fetch for the newest revision of which only the ID is known.
-    fn backfill(&mut self, view: &View, documents: &Documents) -> Next {
+    fn backfill(&mut self, view: &View, documents: &Documents) -> RepairAction {
         let holders = live_peers(view);
         if self.unobtainable.0 != holders {
             self.unobtainable = (holders.clone(), HashSet::new());
@@ -158,19 +158,19 @@ impl Course {
         let mut missing = documents.missing(self.kind).unwrap_or_default();
         missing.retain(|revision_id| !self.unobtainable.1.contains(revision_id));
         match missing.pop() {
-            Some(newest) if !holders.is_empty() => Next::Fetch(self.fetch(newest, holders, true)),
+            Some(newest) if !holders.is_empty() => RepairAction::Fetch(self.fetch(newest, holders, true)),
             _ => {
-                self.pause = None;
+                self.retry_at = None;
                 self.backoff.reset();
-                Next::Wait(None)
+                RepairAction::Wait(None)
             }
         }
     }
 
-    fn fetch(&self, revision_id: Stamp, holders: Vec<NodeId>, is_backfill: bool) -> Fetch {
-        Fetch {
+    fn fetch(&self, revision_id: RevisionId, holders: Vec<NodeId>, is_backfill: bool) -> RevisionFetch {
+        RevisionFetch {
             kind: self.kind,
-            stamp: revision_id,
+            revision_id,
             holders: holders.into(),
             failure: None,
             is_backfill,
@@ -178,22 +178,22 @@ impl Course {
     }
 
     /// Records the result of a fetch. `is_fetched` is `false` if all peers failed.
-    pub fn ended(&mut self, fetch: Fetch, is_fetched: bool, now: Instant) {
+    pub fn on_fetch_finished(&mut self, fetch: RevisionFetch, is_fetched: bool, now: Instant) {
         if is_fetched {
-            self.pause = None;
+            self.retry_at = None;
             self.backoff.reset();
             return;
         }
-        let (kind, revision_id) = (self.kind, fetch.stamp);
+        let (kind, revision_id) = (self.kind, fetch.revision_id);
         let is_backfill = fetch.is_backfill;
-        let error = fetch.failure();
-        if is_backfill && matches!(error, RepairError::Ask(AskError::NotFound)) {
+        let error = fetch.into_error();
+        if is_backfill && matches!(error, RepairError::Call(PeerCallError::NotFound)) {
             tracing::info!(%kind, stamp = %revision_id, "no peer has this revision any more");
             self.unobtainable.1.insert(revision_id);
             return;
         }
-        let delay = self.backoff.failed();
-        self.pause = Some(now + delay);
+        let delay = self.backoff.next_delay();
+        self.retry_at = Some(now + delay);
         tracing::warn!(%kind, %error, pause = ?delay, "failed to catch up; will retry");
     }
 }
@@ -202,12 +202,12 @@ impl Course {
 ///
 /// # Errors
 /// Fails if the revision is invalid or foreign, or if the store fails.
-pub fn take_in(
+pub fn adopt_fetched(
     documents: &Documents,
     document: Document,
-    ancestry: &[Stamp],
+    ancestry: &[RevisionId],
 ) -> Result<(), RepairError> {
-    let (kind, revision_id) = (document.kind(), document.stamp());
+    let (kind, revision_id) = (document.kind(), document.revision_id());
     let outcome = documents
         .adopt(document, ancestry, true)
         .map_err(|error| match error {
@@ -215,11 +215,11 @@ pub fn take_in(
             other => RepairError::Adopt(other),
         })?;
     match outcome {
-        Outcome::Adopted { lost: 0 } => tracing::info!(%kind, stamp = %revision_id, "caught up"),
-        Outcome::Adopted { lost } => {
+        AdoptOutcome::Adopted { lost: 0 } => tracing::info!(%kind, stamp = %revision_id, "caught up"),
+        AdoptOutcome::Adopted { lost } => {
             tracing::warn!(%kind, stamp = %revision_id, lost, "caught up; local revisions became conflicts");
         }
-        Outcome::OtherFleet => return Err(RepairError::OtherFleet),
+        AdoptOutcome::OtherFleet => return Err(RepairError::OtherFleet),
         outcome => tracing::debug!(%kind, stamp = %revision_id, ?outcome, "fetched"),
     }
     Ok(())

@@ -11,7 +11,7 @@ use crate::clock::Clock;
 use crate::facts::blank_report;
 use crate::leadership::Role;
 use crate::store::Store;
-use crate::view::{Liveness, Member, Standing};
+use crate::view::{Liveness, Member, LeadershipStatus};
 
 const KIND: DocumentKind = DocumentKind::Spec;
 
@@ -27,21 +27,21 @@ fn view(local_id: &str, peers: &[&str]) -> View {
         last_seen_ms: 0,
         is_self,
         link: None,
-        lost: BTreeMap::new(),
+        conflict_digests: BTreeMap::new(),
         is_counted: true,
     };
     let peers = peers.iter().map(|name| member(name, false));
     View {
         members: peers.chain([member(local_id, true)]).collect(),
-        unmet_seeds: Vec::new(),
-        seeds_short: None,
-        leadership: Standing::of(&Role::Leader(Term(1)), &id(local_id), Term(1)),
+        unreached_seeds: Vec::new(),
+        seed_shortfall: None,
+        leadership: LeadershipStatus::from_role(&Role::Leader(Term(1)), &id(local_id), Term(1)),
     }
 }
 
-fn document(sequence: u64, parent: Option<Stamp>) -> Document {
+fn document(sequence: u64, parent: Option<RevisionId>) -> Document {
     let body = format!("body {sequence}");
-    let revision_id = Stamp {
+    let revision_id = RevisionId {
         revision: Revision::new(Term(1), sequence),
         digest: Digest::of(body.as_bytes()),
     };
@@ -59,92 +59,92 @@ fn document(sequence: u64, parent: Option<Stamp>) -> Document {
 }
 
 /// Returns documents that store the second revision and know only the ID of the first.
-fn with_a_gap(directory: &TempDir) -> Documents {
+fn documents_with_gap(directory: &TempDir) -> Documents {
     let store = Store::open(directory.path().join("state.redb")).unwrap();
-    let documents = Documents::load(store, Clock::of_machine(), 10, Arc::default()).unwrap();
-    let first = document(1, None).stamp();
+    let documents = Documents::load(store, Clock::system(), 10, Arc::default()).unwrap();
+    let first = document(1, None).revision_id();
     let second = document(2, Some(first));
     documents.adopt(second, &[first], false).unwrap();
     assert_eq!(documents.missing(KIND).unwrap(), [first]);
     documents
 }
 
-fn course() -> Course {
-    Course::new(KIND, Duration::ZERO, Duration::from_secs(1))
+fn repair_state() -> RepairState {
+    RepairState::new(KIND, Duration::ZERO, Duration::from_secs(1))
 }
 
-fn due(state: &mut Course, view: &View, documents: &Documents, now: Instant) -> Fetch {
+fn expect_fetch(state: &mut RepairState, view: &View, documents: &Documents, now: Instant) -> RevisionFetch {
     match state.next(view, documents, now) {
-        Next::Fetch(fetch) => fetch,
-        Next::Wait(wait) => panic!("expected a fetch, got a wait of {wait:?}"),
+        RepairAction::Fetch(fetch) => fetch,
+        RepairAction::Wait(wait) => panic!("expected a fetch, got a wait of {wait:?}"),
     }
 }
 
 fn not_found() -> RepairError {
-    RepairError::Ask(AskError::NotFound)
+    RepairError::Call(PeerCallError::NotFound)
 }
 
 #[test]
 fn revision_missing_on_all_peers_is_not_retried() {
     let directory = tempfile::tempdir().unwrap();
-    let documents = with_a_gap(&directory);
-    let (mut state, now) = (course(), Instant::now());
+    let documents = documents_with_gap(&directory);
+    let (mut state, now) = (repair_state(), Instant::now());
     let initial_view = view("a", &["b", "c"]);
-    let mut fetch = due(&mut state, &initial_view, &documents, now);
+    let mut fetch = expect_fetch(&mut state, &initial_view, &documents, now);
     while fetch.next_holder(|holder| Some(holder.clone())).is_some() {
-        fetch.failed(not_found());
+        fetch.record_failure(not_found());
     }
-    state.ended(fetch, false, now);
-    let later = now + LONGEST_PAUSE;
+    state.on_fetch_finished(fetch, false, now);
+    let later = now + MAX_BACKOFF;
     let action = state.next(&initial_view, &documents, later);
-    assert!(matches!(action, Next::Wait(None)), "{action:?}");
+    assert!(matches!(action, RepairAction::Wait(None)), "{action:?}");
     // A new peer may have the revision.
     let changed_view = view("a", &["b", "d"]);
-    due(&mut state, &changed_view, &documents, later);
+    expect_fetch(&mut state, &changed_view, &documents, later);
 }
 
 #[test]
 fn fetch_is_retried_if_a_peer_was_unreachable() {
     let directory = tempfile::tempdir().unwrap();
-    let documents = with_a_gap(&directory);
+    let documents = documents_with_gap(&directory);
     let view = view("a", &["b", "c"]);
     for connected in ["b", "c"] {
-        let (mut state, now) = (course(), Instant::now());
-        let mut fetch = due(&mut state, &view, &documents, now);
+        let (mut state, now) = (repair_state(), Instant::now());
+        let mut fetch = expect_fetch(&mut state, &view, &documents, now);
         let connect = |holder: &NodeId| (holder.as_str() == connected).then_some(());
         while fetch.next_holder(connect).is_some() {
-            fetch.failed(not_found());
+            fetch.record_failure(not_found());
         }
-        state.ended(fetch, false, now);
+        state.on_fetch_finished(fetch, false, now);
         let action = state.next(&view, &documents, now);
-        assert!(matches!(action, Next::Wait(Some(_))), "{action:?}");
-        let fetch = due(&mut state, &view, &documents, now + LONGEST_PAUSE);
-        assert_eq!(fetch.stamp(), document(1, None).stamp());
+        assert!(matches!(action, RepairAction::Wait(Some(_))), "{action:?}");
+        let fetch = expect_fetch(&mut state, &view, &documents, now + MAX_BACKOFF);
+        assert_eq!(fetch.revision_id(), document(1, None).revision_id());
     }
 }
 
 #[test]
 fn most_informative_error_is_reported() {
     let directory = tempfile::tempdir().unwrap();
-    let documents = with_a_gap(&directory);
-    let timed_out = || RepairError::Ask(AskError::TimedOut(Duration::from_secs(1)));
+    let documents = documents_with_gap(&directory);
+    let timed_out = || RepairError::Call(PeerCallError::TimedOut(Duration::from_secs(1)));
     for failures in [
         [not_found(), timed_out()],
         [timed_out(), not_found()],
         [timed_out(), RepairError::NoHolder],
     ] {
-        let mut fetch = due(
-            &mut course(),
+        let mut fetch = expect_fetch(
+            &mut repair_state(),
             &view("a", &["b"]),
             &documents,
             Instant::now(),
         );
         failures
             .into_iter()
-            .for_each(|failure| fetch.failed(failure));
-        let failure = fetch.failure();
+            .for_each(|failure| fetch.record_failure(failure));
+        let failure = fetch.into_error();
         assert!(
-            matches!(failure, RepairError::Ask(AskError::TimedOut(_))),
+            matches!(failure, RepairError::Call(PeerCallError::TimedOut(_))),
             "{failure:?}"
         );
     }

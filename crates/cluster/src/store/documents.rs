@@ -2,28 +2,28 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use hafleet_model::{Digest, Document, DocumentKind, Header, Origin, Revision, Stamp, Term};
+use hafleet_model::{Digest, Document, DocumentKind, Header, FleetId, Revision, RevisionId, Term};
 use redb::{ReadableTable, Table, TableDefinition, WriteTransaction};
 use serde::{Deserialize, Serialize};
 
-use super::{Failure, Store, StoreError, texts};
+use super::{TransactionError, Store, StoreError, texts};
 
 /// (kind, term, sequence).
 type HistoryKey = (u8, u64, u64);
 /// (kind, term, sequence, digest in hexadecimal).
-type StampKey = (u8, u64, u64, &'static str);
+type RevisionIdKey = (u8, u64, u64, &'static str);
 
 /// Revision → JSON of [`HistoryRecord`].
 pub(super) const HISTORY: TableDefinition<'_, HistoryKey, &str> = TableDefinition::new("line");
 /// Revision and digest → body, for the history and the conflicts alike.
-pub(super) const BODIES: TableDefinition<'_, StampKey, &str> = TableDefinition::new("bodies");
+pub(super) const BODIES: TableDefinition<'_, RevisionIdKey, &str> = TableDefinition::new("bodies");
 /// Revision and digest → JSON of [`Conflict`].
-pub(super) const CONFLICTS: TableDefinition<'_, StampKey, &str> = TableDefinition::new("conflicts");
+pub(super) const CONFLICTS: TableDefinition<'_, RevisionIdKey, &str> = TableDefinition::new("conflicts");
 
 /// An entry in a document's history.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct HistoryRecord {
-    pub stamp: Stamp,
+    pub stamp: RevisionId,
     /// `None` if the revision is known only from an ancestry and has yet to be fetched.
     pub header: Option<Header>,
 }
@@ -59,30 +59,30 @@ impl ConflictReason {
 
 /// The changes to one document's tables, applied in a single transaction.
 #[derive(Debug, Default)]
-pub struct Change {
+pub struct StoreChange {
     /// A revision that becomes the head or fills a gap.
     pub put: Option<Document>,
     /// A revision that is stored directly as a conflict.
     pub conflict: Option<(Document, ConflictReason)>,
     /// Revisions that enter the history with only their IDs.
-    pub between: Vec<Stamp>,
+    pub between: Vec<RevisionId>,
     /// Revisions that move from the history to the conflicts.
-    pub lost: Vec<(Stamp, ConflictReason)>,
+    pub lost: Vec<(RevisionId, ConflictReason)>,
     /// The fleet identity to record in the `lost` revisions, when this node switches fleets.
-    pub lost_of: Option<Origin>,
+    pub lost_origin: Option<FleetId>,
     /// Revisions to delete from the history.
-    pub trimmed: Vec<Stamp>,
+    pub trimmed: Vec<RevisionId>,
     /// Revisions whose bodies are deleted but whose headers remain.
-    pub emptied: Vec<Stamp>,
+    pub evicted_bodies: Vec<RevisionId>,
     /// Conflicts to delete.
-    pub dropped: Vec<Stamp>,
+    pub evicted_conflicts: Vec<RevisionId>,
     /// The maximum number of conflicts to retain. The lowest revisions are deleted first.
     pub conflict_limit: Option<usize>,
     /// The Unix time of the change.
     pub now_ms: i64,
 }
 
-fn number(kind: DocumentKind) -> u8 {
+fn kind_code(kind: DocumentKind) -> u8 {
     match kind {
         DocumentKind::Spec => 1,
         DocumentKind::Endpoints => 2,
@@ -93,12 +93,12 @@ fn number(kind: DocumentKind) -> u8 {
 }
 
 fn history_key(kind: DocumentKind, revision: Revision) -> HistoryKey {
-    (number(kind), revision.term.0, revision.sequence)
+    (kind_code(kind), revision.term.0, revision.sequence)
 }
 
 /// Builds the key of a revision from its hexadecimal digest.
-fn stamp_key(kind: DocumentKind, revision: Revision, digest: &str) -> (u8, u64, u64, &str) {
-    (number(kind), revision.term.0, revision.sequence, digest)
+fn revision_id_key(kind: DocumentKind, revision: Revision, digest: &str) -> (u8, u64, u64, &str) {
+    (kind_code(kind), revision.term.0, revision.sequence, digest)
 }
 
 impl Store {
@@ -132,12 +132,12 @@ impl Store {
     pub(crate) fn body(
         &self,
         kind: DocumentKind,
-        revision_id: Stamp,
+        revision_id: RevisionId,
     ) -> Result<Option<String>, StoreError> {
         let digest = revision_id.digest.to_string();
         self.read(|transaction| {
             let table = transaction.open_table(BODIES)?;
-            let body = table.get(stamp_key(kind, revision_id.revision, &digest))?;
+            let body = table.get(revision_id_key(kind, revision_id.revision, &digest))?;
             Ok(body.map(|body| body.value().to_owned()))
         })
     }
@@ -146,8 +146,8 @@ impl Store {
     pub(crate) fn body_lengths(
         &self,
         kind: DocumentKind,
-    ) -> Result<BTreeMap<Stamp, usize>, StoreError> {
-        let (first, last) = (number(kind), number(kind) + 1);
+    ) -> Result<BTreeMap<RevisionId, usize>, StoreError> {
+        let (first, last) = (kind_code(kind), kind_code(kind) + 1);
         self.read(|transaction| {
             let table = transaction.open_table(BODIES)?;
             let mut lengths = BTreeMap::new();
@@ -156,7 +156,7 @@ impl Store {
                 let (_, term, sequence, digest) = key.value();
                 let digest = digest.parse::<Digest>()?;
                 let revision = Revision::new(Term(term), sequence);
-                lengths.insert(Stamp { revision, digest }, body.value().len());
+                lengths.insert(RevisionId { revision, digest }, body.value().len());
             }
             Ok(lengths)
         })
@@ -164,8 +164,8 @@ impl Store {
 
     /// Returns the conflicts of `kind`, lowest revision first.
     pub(crate) fn conflicts(&self, kind: DocumentKind) -> Result<Vec<Conflict>, StoreError> {
-        let kind = number(kind);
-        self.read(|transaction| conflicts_of(kind, &transaction.open_table(CONFLICTS)?))
+        let kind = kind_code(kind);
+        self.read(|transaction| read_conflicts(kind, &transaction.open_table(CONFLICTS)?))
     }
 
     /// Deletes the bodies that match `should_erase`, except that of `newest`, and returns their number. The freed pages
@@ -173,12 +173,12 @@ impl Store {
     pub(crate) fn erase_bodies(
         &self,
         kind: DocumentKind,
-        newest: Stamp,
+        newest: RevisionId,
         should_erase: fn(&str) -> bool,
     ) -> Result<usize, StoreError> {
-        let (first, last) = (number(kind), number(kind) + 1);
+        let (first, last) = (kind_code(kind), kind_code(kind) + 1);
         let digest = newest.digest.to_string();
-        let newest_key = stamp_key(kind, newest.revision, &digest);
+        let newest_key = revision_id_key(kind, newest.revision, &digest);
         let matching = self.read(|transaction| {
             let table = transaction.open_table(BODIES)?;
             let mut matching = Vec::new();
@@ -204,12 +204,12 @@ impl Store {
     }
 
     /// Applies `change` to `kind` atomically and durably.
-    pub(crate) fn change(&self, kind: DocumentKind, change: &Change) -> Result<(), StoreError> {
+    pub(crate) fn apply(&self, kind: DocumentKind, change: &StoreChange) -> Result<(), StoreError> {
         self.write(|transaction, _| {
             let mut tables = Tables::open(transaction, kind)?;
-            let stored_texts = tables.kept_by_newest()?;
+            let stored_texts = tables.newest_texts()?;
             for (revision_id, reason) in &change.lost {
-                tables.lose(*revision_id, *reason, change)?;
+                tables.move_to_conflicts(*revision_id, *reason, change)?;
             }
             for revision_id in &change.between {
                 tables.put_between(*revision_id)?;
@@ -222,22 +222,22 @@ impl Store {
                 tables.put_body(document)?;
             }
             for revision_id in &change.trimmed {
-                tables.forget(*revision_id)?;
+                tables.remove_revision(*revision_id)?;
             }
-            for revision_id in &change.emptied {
-                tables.empty(*revision_id)?;
+            for revision_id in &change.evicted_bodies {
+                tables.evict_body(*revision_id)?;
             }
-            for revision_id in &change.dropped {
+            for revision_id in &change.evicted_conflicts {
                 tables.drop_conflict(*revision_id)?;
             }
             if let Some(limit) = change.conflict_limit {
                 tables.trim_conflicts(limit)?;
             }
-            let mut released_texts = std::mem::take(&mut tables.unkept);
+            let mut released_texts = std::mem::take(&mut tables.released_texts);
             drop(tables);
             let put = change.put.iter();
             for document in put.chain(change.conflict.iter().map(|(document, _)| document)) {
-                texts::put(transaction, document.texts(), &stored_texts)?;
+                texts::put(transaction, document.attachments(), &stored_texts)?;
                 released_texts.retain(|digest| !document.header().kept.contains(digest));
             }
             texts::sweep(transaction, released_texts)
@@ -245,10 +245,10 @@ impl Store {
     }
 }
 
-fn conflicts_of(
+fn read_conflicts(
     kind: u8,
-    table: &impl ReadableTable<StampKey, &'static str>,
-) -> Result<Vec<Conflict>, Failure> {
+    table: &impl ReadableTable<RevisionIdKey, &'static str>,
+) -> Result<Vec<Conflict>, TransactionError> {
     let mut conflicts = Vec::new();
     for entry in table.range((kind, 0, 0, "")..(kind + 1, 0, 0, ""))? {
         conflicts.push(serde_json::from_str(entry?.1.value())?);
@@ -259,26 +259,26 @@ fn conflicts_of(
 struct Tables<'t> {
     kind: DocumentKind,
     history: Table<'t, HistoryKey, &'static str>,
-    bodies: Table<'t, StampKey, &'static str>,
-    conflicts: Table<'t, StampKey, &'static str>,
+    bodies: Table<'t, RevisionIdKey, &'static str>,
+    conflicts: Table<'t, RevisionIdKey, &'static str>,
     /// The files attached to deleted bodies, which may now be unreferenced.
-    unkept: BTreeSet<Digest>,
+    released_texts: BTreeSet<Digest>,
 }
 
 impl<'t> Tables<'t> {
-    fn open(transaction: &'t WriteTransaction, kind: DocumentKind) -> Result<Self, Failure> {
+    fn open(transaction: &'t WriteTransaction, kind: DocumentKind) -> Result<Self, TransactionError> {
         Ok(Self {
             kind,
             history: transaction.open_table(HISTORY)?,
             bodies: transaction.open_table(BODIES)?,
             conflicts: transaction.open_table(CONFLICTS)?,
-            unkept: BTreeSet::new(),
+            released_texts: BTreeSet::new(),
         })
     }
 
     /// Returns the digests of the newest revision's attached files.
-    fn kept_by_newest(&self) -> Result<Vec<Digest>, Failure> {
-        let kind = number(self.kind);
+    fn newest_texts(&self) -> Result<Vec<Digest>, TransactionError> {
+        let kind = kind_code(self.kind);
         let mut history = self.history.range((kind, 0, 0)..(kind + 1, 0, 0))?;
         let Some(newest) = history.next_back() else {
             return Ok(Vec::new());
@@ -288,13 +288,13 @@ impl<'t> Tables<'t> {
     }
 
     /// Marks the attached files of a deleted body for garbage collection.
-    fn unkeep(&mut self, header: Option<&Header>) {
-        self.unkept
+    fn release_texts(&mut self, header: Option<&Header>) {
+        self.released_texts
             .extend(header.iter().flat_map(|header| &header.kept));
     }
 
-    fn put(&mut self, document: &Document) -> Result<(), Failure> {
-        let revision_id = document.stamp();
+    fn put(&mut self, document: &Document) -> Result<(), TransactionError> {
+        let revision_id = document.revision_id();
         self.put_record(&HistoryRecord {
             stamp: revision_id,
             header: Some(document.header().clone()),
@@ -304,16 +304,16 @@ impl<'t> Tables<'t> {
     }
 
     /// Returns the history entry with this revision number.
-    fn record(&self, revision: Revision) -> Result<Option<HistoryRecord>, Failure> {
+    fn record(&self, revision: Revision) -> Result<Option<HistoryRecord>, TransactionError> {
         let record = self.history.get(history_key(self.kind, revision))?;
         let record = record.map(|record| serde_json::from_str(record.value()));
         Ok(record.transpose()?)
     }
 
     /// Removes and returns a conflict, but keeps its body.
-    fn take_conflict(&mut self, revision_id: Stamp) -> Result<Option<Conflict>, Failure> {
+    fn take_conflict(&mut self, revision_id: RevisionId) -> Result<Option<Conflict>, TransactionError> {
         let digest = revision_id.digest.to_string();
-        let key = stamp_key(self.kind, revision_id.revision, &digest);
+        let key = revision_id_key(self.kind, revision_id.revision, &digest);
         let conflict = self.conflicts.remove(key)?;
         let conflict = conflict.map(|conflict| serde_json::from_str(conflict.value()));
         Ok(conflict.transpose()?)
@@ -323,7 +323,7 @@ impl<'t> Tables<'t> {
     ///
     /// The header is reused if the revision was a conflict, which it then ceases to be, or if it is already in the
     /// history because an apparently failed change reached the disk.
-    fn put_between(&mut self, revision_id: Stamp) -> Result<(), Failure> {
+    fn put_between(&mut self, revision_id: RevisionId) -> Result<(), TransactionError> {
         let header = self.take_conflict(revision_id)?.map(|conflict| conflict.header);
         let existing = self.record(revision_id.revision)?;
         let existing = existing.filter(|record| record.stamp == revision_id);
@@ -333,17 +333,17 @@ impl<'t> Tables<'t> {
         })
     }
 
-    fn put_record(&mut self, record: &HistoryRecord) -> Result<(), Failure> {
+    fn put_record(&mut self, record: &HistoryRecord) -> Result<(), TransactionError> {
         let json = serde_json::to_string(record)?;
         self.history
             .insert(history_key(self.kind, record.stamp.revision), json.as_str())?;
         Ok(())
     }
 
-    fn put_body(&mut self, document: &Document) -> Result<(), Failure> {
-        let Stamp { revision, digest } = document.stamp();
+    fn put_body(&mut self, document: &Document) -> Result<(), TransactionError> {
+        let RevisionId { revision, digest } = document.revision_id();
         let digest = digest.to_string();
-        let key = stamp_key(self.kind, revision, &digest);
+        let key = revision_id_key(self.kind, revision, &digest);
         self.bodies.insert(key, document.body())?;
         Ok(())
     }
@@ -353,14 +353,14 @@ impl<'t> Tables<'t> {
         header: &Header,
         reason: ConflictReason,
         now_ms: i64,
-    ) -> Result<(), Failure> {
+    ) -> Result<(), TransactionError> {
         let conflict = Conflict {
             header: header.clone(),
             reason,
             found_at_ms: now_ms,
         };
         let digest = header.stamp.digest.to_string();
-        let key = stamp_key(self.kind, header.stamp.revision, &digest);
+        let key = revision_id_key(self.kind, header.stamp.revision, &digest);
         let json = serde_json::to_string(&conflict)?;
         self.conflicts.insert(key, json.as_str())?;
         Ok(())
@@ -368,12 +368,12 @@ impl<'t> Tables<'t> {
 
     /// Moves a revision from the history to the conflicts. An entry without a header was never stored here, and is just
     /// deleted.
-    fn lose(
+    fn move_to_conflicts(
         &mut self,
-        revision_id: Stamp,
+        revision_id: RevisionId,
         reason: ConflictReason,
-        change: &Change,
-    ) -> Result<(), Failure> {
+        change: &StoreChange,
+    ) -> Result<(), TransactionError> {
         let existing = self.record(revision_id.revision)?;
         // An apparently failed change may have reached the disk and already replaced the entry.
         let Some(record) = existing.filter(|record| record.stamp == revision_id) else {
@@ -383,15 +383,15 @@ impl<'t> Tables<'t> {
             .remove(history_key(self.kind, revision_id.revision))?;
         match record.header {
             Some(mut header) => {
-                header.origin = change.lost_of.or(header.origin);
+                header.origin = change.lost_origin.or(header.origin);
                 self.put_conflict(&header, reason, change.now_ms)
             }
             None => Ok(()),
         }
     }
 
-    fn trim_conflicts(&mut self, limit: usize) -> Result<(), Failure> {
-        let conflicts = conflicts_of(number(self.kind), &self.conflicts)?;
+    fn trim_conflicts(&mut self, limit: usize) -> Result<(), TransactionError> {
+        let conflicts = read_conflicts(kind_code(self.kind), &self.conflicts)?;
         let excess = conflicts.len().saturating_sub(limit);
         for conflict in conflicts.into_iter().take(excess) {
             self.drop_conflict(conflict.header.stamp)?;
@@ -399,29 +399,29 @@ impl<'t> Tables<'t> {
         Ok(())
     }
 
-    fn drop_conflict(&mut self, revision_id: Stamp) -> Result<(), Failure> {
+    fn drop_conflict(&mut self, revision_id: RevisionId) -> Result<(), TransactionError> {
         let Some(conflict) = self.take_conflict(revision_id)? else {
             return Ok(());
         };
-        self.unkeep(Some(&conflict.header));
+        self.release_texts(Some(&conflict.header));
         self.remove_body(revision_id)
     }
 
-    fn remove_body(&mut self, revision_id: Stamp) -> Result<(), Failure> {
+    fn remove_body(&mut self, revision_id: RevisionId) -> Result<(), TransactionError> {
         let digest = revision_id.digest.to_string();
-        let key = stamp_key(self.kind, revision_id.revision, &digest);
+        let key = revision_id_key(self.kind, revision_id.revision, &digest);
         self.bodies.remove(key)?;
         Ok(())
     }
 
-    fn empty(&mut self, revision_id: Stamp) -> Result<(), Failure> {
+    fn evict_body(&mut self, revision_id: RevisionId) -> Result<(), TransactionError> {
         let record = self.record(revision_id.revision)?;
-        self.unkeep(record.and_then(|record| record.header).as_ref());
+        self.release_texts(record.and_then(|record| record.header).as_ref());
         self.remove_body(revision_id)
     }
 
-    fn forget(&mut self, revision_id: Stamp) -> Result<(), Failure> {
-        self.empty(revision_id)?;
+    fn remove_revision(&mut self, revision_id: RevisionId) -> Result<(), TransactionError> {
+        self.evict_body(revision_id)?;
         self.history
             .remove(history_key(self.kind, revision_id.revision))?;
         Ok(())

@@ -8,18 +8,18 @@ use redb::{ReadableTable as _, WriteTransaction};
 
 use super::documents::{BODIES, CONFLICTS, HISTORY};
 use super::members::MEMBERS;
-use super::{Failure, META, META_TEXT, StoreError};
+use super::{TransactionError, META, META_TEXT, StoreError};
 
 /// The current format version.
 pub(super) const FORMAT: u64 = 1;
 const FORMAT_KEY: &str = "format";
 
 /// Migrates the store to [`FORMAT`].
-pub(super) fn migrate(transaction: &WriteTransaction, path: &Path) -> Result<(), Failure> {
+pub(super) fn migrate(transaction: &WriteTransaction, path: &Path) -> Result<(), TransactionError> {
     let mut numbers = transaction.open_table(META)?;
     let stored_format = numbers.get(FORMAT_KEY)?.map_or(0, |format| format.value());
     if stored_format > FORMAT {
-        return Err(Failure::Refused(StoreError::TooNew {
+        return Err(TransactionError::Rejected(StoreError::TooNew {
             path: path.to_owned(),
             found: stored_format,
             known: FORMAT,
@@ -37,7 +37,7 @@ pub(super) fn migrate(transaction: &WriteTransaction, path: &Path) -> Result<(),
     Ok(())
 }
 
-fn create_tables(transaction: &WriteTransaction) -> Result<(), Failure> {
+fn create_tables(transaction: &WriteTransaction) -> Result<(), TransactionError> {
     transaction.open_table(META_TEXT)?;
     transaction.open_table(HISTORY)?;
     transaction.open_table(BODIES)?;
@@ -48,7 +48,7 @@ fn create_tables(transaction: &WriteTransaction) -> Result<(), Failure> {
 
 /// Overwrites the format version, to simulate a store written by a newer release.
 #[cfg(test)]
-pub(super) fn set_format(transaction: &WriteTransaction, format: u64) -> Result<(), Failure> {
+pub(super) fn set_format(transaction: &WriteTransaction, format: u64) -> Result<(), TransactionError> {
     transaction.open_table(META)?.insert(FORMAT_KEY, format)?;
     Ok(())
 }

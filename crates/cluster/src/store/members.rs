@@ -33,7 +33,7 @@ impl Store {
     }
 
     /// Stores the `updated` members and deletes the `expired` ones.
-    pub(crate) fn remember_members(
+    pub(crate) fn update_members(
         &self,
         updated: &[KnownMember],
         expired: &[String],

@@ -6,7 +6,7 @@
 
 mod documents;
 mod format;
-mod known;
+mod reopen_guard;
 mod members;
 mod rewrite;
 mod texts;
@@ -16,19 +16,19 @@ use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-use hafleet_kit::file::{self, Staged};
-use hafleet_model::{NodeId, Origin, Term, TextError};
+use hafleet_kit::file::{self, StagedFile};
+use hafleet_model::{NodeId, FleetId, Term, ParseValueError};
 use parking_lot::RwLock;
 use redb::{
     Builder, Database, DatabaseError, ReadTransaction, ReadableDatabase as _, ReadableTable,
     StorageBackend, TableDefinition, WriteTransaction,
 };
 
-pub use documents::{Change, Conflict, ConflictReason, HistoryRecord};
+pub use documents::{StoreChange, Conflict, ConflictReason, HistoryRecord};
 pub use members::KnownMember;
 
 use crate::storage::Promises;
-use known::Known;
+use reopen_guard::ReopenGuard;
 
 /// Integer metadata: `format`, `generation`, `term`, `promised_term` and `established` (1 once set).
 const META: TableDefinition<'_, &str, u64> = TableDefinition::new("meta");
@@ -111,22 +111,22 @@ pub enum StoreError {
 pub struct Store {
     path: PathBuf,
     /// Opens the database, which is not necessarily a file.
-    open: Box<Opening>,
+    open: Box<DatabaseOpener>,
     /// `None` while the database cannot be reopened after a disk error.
     database: RwLock<Option<Database>>,
-    known: Known,
+    reopen_guard: ReopenGuard,
 }
 
-type Opening = dyn Fn(Occasion) -> Result<Database, StoreError> + Send + Sync;
+type DatabaseOpener = dyn Fn(OpenMode) -> Result<Database, StoreError> + Send + Sync;
 
 /// The circumstances in which the database is opened.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum Occasion {
+enum OpenMode {
     /// At startup, a missing database is created.
-    Start,
+    CreateIfMissing,
     /// After a disk error, a missing database is an error. Its disk may be unmounted, and an empty replacement would
     /// lose this node's promises.
-    Again,
+    Reopen,
 }
 
 impl std::fmt::Debug for Store {
@@ -146,7 +146,7 @@ impl Store {
     pub fn open(path: impl Into<PathBuf>) -> Result<Arc<Self>, StoreError> {
         let path = path.into();
         let file = path.clone();
-        Self::opened_by(path, Box::new(move |mode| open_database(&file, mode)))
+        Self::with_opener(path, Box::new(move |mode| open_database(&file, mode)))
     }
 
     /// Opens the store on a custom backend. `backend` is called now and again after each backend failure. `name`
@@ -162,18 +162,18 @@ impl Store {
         let error_path = path.clone();
         let open = move |_| {
             let database = builder().create_with_backend(backend());
-            database.map_err(|error| refused(error, &error_path))
+            database.map_err(|error| open_error(error, &error_path))
         };
-        Self::opened_by(path, Box::new(open))
+        Self::with_opener(path, Box::new(open))
     }
 
-    fn opened_by(path: PathBuf, open: Box<Opening>) -> Result<Arc<Self>, StoreError> {
-        let database = open(Occasion::Start)?;
+    fn with_opener(path: PathBuf, open: Box<DatabaseOpener>) -> Result<Arc<Self>, StoreError> {
+        let database = open(OpenMode::CreateIfMissing)?;
         let store = Self {
             path,
             open,
             database: RwLock::new(Some(database)),
-            known: Known::default(),
+            reopen_guard: ReopenGuard::default(),
         };
         store.write(format::migrate)?;
         Ok(Arc::new(store))
@@ -196,7 +196,7 @@ impl Store {
             let owner = texts.get(NODE)?.map(|owner| owner.value().to_owned());
             match owner {
                 Some(owner) if owner != node.as_str() => {
-                    return Err(Failure::Refused(StoreError::OtherNode {
+                    return Err(TransactionError::Rejected(StoreError::OtherNode {
                         path: path.to_owned(),
                         found: owner,
                         expected: node.clone(),
@@ -214,7 +214,7 @@ impl Store {
             numbers.insert(GENERATION, generation)?;
             Ok(generation)
         })?;
-        self.known.begin(node, generation);
+        self.reopen_guard.record_run(node, generation);
         Ok(generation)
     }
 
@@ -245,7 +245,7 @@ impl Store {
     }
 
     /// Returns the fleet identity, if a quorum is known to have stored it.
-    pub(crate) fn origin(&self) -> Result<Option<Origin>, StoreError> {
+    pub(crate) fn origin(&self) -> Result<Option<FleetId>, StoreError> {
         self.read(|transaction| {
             let texts = transaction.open_table(META_TEXT)?;
             let Some(origin) = texts.get(ORIGIN)? else {
@@ -256,7 +256,7 @@ impl Store {
     }
 
     /// Sets or clears the fleet identity.
-    pub(crate) fn set_origin(&self, origin: Option<Origin>) -> Result<(), StoreError> {
+    pub(crate) fn set_origin(&self, origin: Option<FleetId>) -> Result<(), StoreError> {
         self.write(|transaction, _| {
             let mut texts = transaction.open_table(META_TEXT)?;
             match origin {
@@ -270,14 +270,14 @@ impl Store {
     /// Returns the highest term ever seen.
     pub fn highest_term(&self) -> Result<Term, StoreError> {
         // The term is cached because it is needed constantly, even while the disk is unresponsive.
-        if let Some(term) = self.known.term() {
+        if let Some(term) = self.reopen_guard.term() {
             return Ok(term);
         }
         let term = self.read(|transaction| {
             let numbers = transaction.open_table(META)?;
             Ok(Term(numbers.get(TERM)?.map_or(0, |term| term.value())))
         })?;
-        self.known.has_term(term);
+        self.reopen_guard.record_term(term);
         Ok(term)
     }
 
@@ -290,7 +290,7 @@ impl Store {
         if known >= term {
             return Ok(known);
         }
-        self.known.may_have_term(term);
+        self.reopen_guard.record_attempted_term(term);
         let highest = self.write(|transaction, _| {
             let mut numbers = transaction.open_table(META)?;
             let known = Term(numbers.get(TERM)?.map_or(0, |term| term.value()));
@@ -298,7 +298,7 @@ impl Store {
             numbers.insert(TERM, highest.0)?;
             Ok(highest)
         })?;
-        self.known.has_term(highest);
+        self.reopen_guard.record_term(highest);
         Ok(highest)
     }
 
@@ -308,20 +308,20 @@ impl Store {
     /// Fails if the promise cannot be persisted. The caller must then not act on it.
     pub(crate) fn promise(&self, term: Term, leader: &NodeId) -> Result<Term, StoreError> {
         let current = self.read(|transaction| {
-            promises(
+            read_promises(
                 &transaction.open_table(META)?,
                 &transaction.open_table(META_TEXT)?,
             )
         })?;
-        if let Some(result) = current.answer(term, leader) {
+        if let Some(result) = current.check(term, leader) {
             return Ok(result);
         }
-        self.known.may_have_term(term);
+        self.reopen_guard.record_attempted_term(term);
         let result = self.write(|transaction, _| {
             let mut numbers = transaction.open_table(META)?;
             let mut texts = transaction.open_table(META_TEXT)?;
             // Another promise may have been made since the read.
-            if let Some(result) = promises(&numbers, &texts)?.answer(term, leader) {
+            if let Some(result) = read_promises(&numbers, &texts)?.check(term, leader) {
                 return Ok(result);
             }
             numbers.insert(TERM, term.0)?;
@@ -330,23 +330,23 @@ impl Store {
             Ok(term)
         })?;
         if result == term {
-            self.known.has_term(term);
+            self.reopen_guard.record_term(term);
         }
         Ok(result)
     }
 
     fn read<T>(
         &self,
-        body: impl Fn(&ReadTransaction) -> Result<T, Failure>,
+        body: impl Fn(&ReadTransaction) -> Result<T, TransactionError>,
     ) -> Result<T, StoreError> {
-        self.attempt(|database| body(&database.begin_read()?))
+        self.with_database(|database| body(&database.begin_read()?))
     }
 
     fn write<T>(
         &self,
-        body: impl Fn(&WriteTransaction, &Path) -> Result<T, Failure>,
+        body: impl Fn(&WriteTransaction, &Path) -> Result<T, TransactionError>,
     ) -> Result<T, StoreError> {
-        self.attempt(|database| {
+        self.with_database(|database| {
             let transaction = database.begin_write()?;
             let result = body(&transaction, &self.path)?;
             transaction.commit()?;
@@ -358,20 +358,20 @@ impl Store {
     ///
     /// After an I/O error, redb rejects all operations until the file is reopened. This method then reopens it once,
     /// verifies that it is the same store, and retries.
-    fn attempt<T>(&self, body: impl Fn(&Database) -> Result<T, Failure>) -> Result<T, StoreError> {
+    fn with_database<T>(&self, body: impl Fn(&Database) -> Result<T, TransactionError>) -> Result<T, StoreError> {
         let first_result = {
             let database = self.database.read();
-            database.as_ref().map_or(Err(Failure::Poisoned), &body)
+            database.as_ref().map_or(Err(TransactionError::Poisoned), &body)
         };
         match first_result {
-            Err(Failure::Poisoned) => {
+            Err(TransactionError::Poisoned) => {
                 let mut database = self.database.write();
                 drop(database.take());
-                let reopened = (self.open)(Occasion::Again)?;
-                self.known.recognise(&reopened, &self.path)?;
-                body(database.insert(reopened)).map_err(|failure| failure.at(&self.path))
+                let reopened = (self.open)(OpenMode::Reopen)?;
+                self.reopen_guard.verify(&reopened, &self.path)?;
+                body(database.insert(reopened)).map_err(|failure| failure.with_path(&self.path))
             }
-            result => result.map_err(|failure| failure.at(&self.path)),
+            result => result.map_err(|failure| failure.with_path(&self.path)),
         }
     }
 }
@@ -395,18 +395,18 @@ fn remedy(error: &io::Error) -> &'static str {
 }
 
 /// A transaction error that does not include the file's path yet.
-enum Failure {
+enum TransactionError {
     /// An earlier I/O error requires reopening the file.
     Poisoned,
-    Refused(StoreError),
+    Rejected(StoreError),
     Damaged(String),
     Disk(String),
 }
 
-impl Failure {
-    fn at(self, path: &Path) -> StoreError {
+impl TransactionError {
+    fn with_path(self, path: &Path) -> StoreError {
         match self {
-            Self::Refused(error) => error,
+            Self::Rejected(error) => error,
             Self::Damaged(reason) => StoreError::Damaged {
                 path: path.to_owned(),
                 reason,
@@ -422,7 +422,7 @@ impl Failure {
         }
     }
 
-    fn of(error: redb::Error) -> Self {
+    fn from_redb(error: redb::Error) -> Self {
         match error {
             redb::Error::PreviousIo => Self::Poisoned,
             redb::Error::Corrupted(reason) => Self::Damaged(reason),
@@ -434,9 +434,9 @@ impl Failure {
 
 macro_rules! failure_from {
     ($($error:ty),*) => {
-        $(impl From<$error> for Failure {
+        $(impl From<$error> for TransactionError {
             fn from(error: $error) -> Self {
-                Self::of(error.into())
+                Self::from_redb(error.into())
             }
         })*
     };
@@ -449,13 +449,13 @@ failure_from!(
     redb::CommitError
 );
 
-impl From<TextError> for Failure {
-    fn from(error: TextError) -> Self {
+impl From<ParseValueError> for TransactionError {
+    fn from(error: ParseValueError) -> Self {
         Self::Damaged(error.to_string())
     }
 }
 
-impl From<serde_json::Error> for Failure {
+impl From<serde_json::Error> for TransactionError {
     fn from(error: serde_json::Error) -> Self {
         Self::Damaged(format!("invalid record: {error}"))
     }
@@ -463,19 +463,19 @@ impl From<serde_json::Error> for Failure {
 
 /// The size of redb's page cache. It is small because current documents are already in memory, and others are rarely
 /// read.
-const CACHE: usize = 4 * 1024 * 1024;
+const CACHE_BYTES: usize = 4 * 1024 * 1024;
 
 fn builder() -> Builder {
     let mut builder = Builder::new();
-    builder.set_cache_size(CACHE);
+    builder.set_cache_size(CACHE_BYTES);
     builder
 }
 
 /// Opens the file and verifies all page checksums, which redb otherwise does only after a crash. This detects
 /// corruption at startup, before any data is trusted.
-fn open_database(path: &Path, mode: Occasion) -> Result<Database, StoreError> {
-    if mode == Occasion::Start {
-        make_database(path)?;
+fn open_database(path: &Path, mode: OpenMode) -> Result<Database, StoreError> {
+    if mode == OpenMode::CreateIfMissing {
+        create_database(path)?;
     }
     let file = file::open(path).map_err(|source| StoreError::File {
         path: path.to_owned(),
@@ -494,7 +494,7 @@ fn open_database(path: &Path, mode: Occasion) -> Result<Database, StoreError> {
             }
             Ok(database)
         }
-        Ok(Err(error)) => Err(refused(error, path)),
+        Ok(Err(error)) => Err(open_error(error, path)),
         Err(_) => Err(StoreError::Damaged {
             path: path.to_owned(),
             reason: "invalid file structure".to_owned(),
@@ -504,7 +504,7 @@ fn open_database(path: &Path, mode: Occasion) -> Result<Database, StoreError> {
 
 /// Creates an empty store if `path` does not exist. The file gets its name only once it is complete, because a partial
 /// file left by a full disk could never be opened.
-fn make_database(path: &Path) -> Result<(), StoreError> {
+fn create_database(path: &Path) -> Result<(), StoreError> {
     let file_error = |source| StoreError::File {
         path: path.to_owned(),
         source,
@@ -512,25 +512,25 @@ fn make_database(path: &Path) -> Result<(), StoreError> {
     if path.try_exists().map_err(file_error)? {
         return Ok(());
     }
-    let staged = Staged::in_directory(file::directory_of(path), &[], file::PRIVATE);
+    let staged = StagedFile::in_directory(file::parent_directory(path), &[], file::PRIVATE);
     let staged = staged.map_err(file_error)?;
     drop(
         builder()
             .create_file(staged.file().try_clone().map_err(file_error)?)
-            .map_err(|error| refused(error, path))?,
+            .map_err(|error| open_error(error, path))?,
     );
-    match staged.name(path) {
+    match staged.persist_new(path) {
         Err(error) if error.kind() == io::ErrorKind::AlreadyExists => Ok(()),
         result => result.map_err(file_error),
     }
 }
 
-fn refused(error: DatabaseError, path: &Path) -> StoreError {
+fn open_error(error: DatabaseError, path: &Path) -> StoreError {
     match error {
         DatabaseError::DatabaseAlreadyOpen => StoreError::InUse {
             path: path.to_owned(),
         },
-        DatabaseError::Storage(redb::StorageError::Io(source)) if !is_of_content(&source) => {
+        DatabaseError::Storage(redb::StorageError::Io(source)) if !is_corruption(&source) => {
             StoreError::File {
                 path: path.to_owned(),
                 source,
@@ -544,18 +544,18 @@ fn refused(error: DatabaseError, path: &Path) -> StoreError {
 }
 
 /// Returns whether an I/O error indicates corrupt content rather than an inaccessible file.
-fn is_of_content(error: &io::Error) -> bool {
+fn is_corruption(error: &io::Error) -> bool {
     matches!(
         error.kind(),
         io::ErrorKind::InvalidData | io::ErrorKind::UnexpectedEof | io::ErrorKind::InvalidInput
     )
 }
 
-fn promises(
+fn read_promises(
     numbers: &impl ReadableTable<&'static str, u64>,
     texts: &impl ReadableTable<&'static str, &'static str>,
-) -> Result<Promises, Failure> {
-    let number = |key| -> Result<Option<u64>, Failure> {
+) -> Result<Promises, TransactionError> {
+    let number = |key| -> Result<Option<u64>, TransactionError> {
         Ok(numbers.get(key)?.map(|number| number.value()))
     };
     let last = match (number(PROMISED_TERM)?, texts.get(PROMISED_TO)?) {

@@ -14,8 +14,8 @@ use redb::{
 
 use super::documents::{BODIES, CONFLICTS, HISTORY};
 use super::members::MEMBERS;
-use super::texts::{TEXTS, is_of_texts};
-use super::{Failure, META, META_TEXT, Occasion, Store, StoreError, open_database};
+use super::texts::{TEXTS, is_texts_table};
+use super::{TransactionError, META, META_TEXT, OpenMode, Store, StoreError, open_database};
 
 impl Store {
     /// Copies the store to a new file and atomically replaces the old one, so that it is safe against `kill -9`.
@@ -23,7 +23,7 @@ impl Store {
     /// # Errors
     /// Fails if a file cannot be read or written. The stored data is then unchanged.
     pub(crate) fn rewrite(&self) -> Result<(), StoreError> {
-        let temp_path = neighbour_of(&self.path);
+        let temp_path = temp_path_for(&self.path);
         let file_error = |source| StoreError::File {
             path: temp_path.clone(),
             source,
@@ -39,8 +39,8 @@ impl Store {
         let Some(old) = database.as_ref() else {
             return Ok(());
         };
-        let new_database = open_database(&temp_path, Occasion::Start)?;
-        let copied = copy(old, &new_database).map_err(|failure| failure.at(&self.path));
+        let new_database = open_database(&temp_path, OpenMode::CreateIfMissing)?;
+        let copied = copy(old, &new_database).map_err(|failure| failure.with_path(&self.path));
         let replaced = copied.and_then(|()| file::rename(&temp_path, &self.path).map_err(file_error));
         if let Err(error) = replaced {
             drop(new_database);
@@ -49,18 +49,18 @@ impl Store {
         }
         // The rename has happened, so the new file is in use even if the sync fails.
         *database = Some(new_database);
-        let synced = File::open(file::directory_of(&self.path));
+        let synced = File::open(file::parent_directory(&self.path));
         let synced = synced.and_then(|directory| directory.sync_all());
         synced.map_err(file_error)
     }
 }
 
-fn neighbour_of(path: &Path) -> PathBuf {
+fn temp_path_for(path: &Path) -> PathBuf {
     let name = path.file_name().unwrap_or_default().to_string_lossy();
     path.with_file_name(format!(".{name}.new"))
 }
 
-fn copy(from: &Database, to: &Database) -> Result<(), Failure> {
+fn copy(from: &Database, to: &Database) -> Result<(), TransactionError> {
     let (read, write) = (from.begin_read()?, to.begin_write()?);
     let mut copied = Vec::new();
     let mut record = |name: String| copied.push(name);
@@ -70,7 +70,7 @@ fn copy(from: &Database, to: &Database) -> Result<(), Failure> {
     record(copy_table(&read, &write, BODIES)?);
     record(copy_table(&read, &write, CONFLICTS)?);
     record(copy_table(&read, &write, MEMBERS)?);
-    if read.list_tables()?.any(|table| is_of_texts(&table)) {
+    if read.list_tables()?.any(|table| is_texts_table(&table)) {
         record(copy_table(&read, &write, TEXTS)?);
     }
     // Fail rather than lose a table that was added to the store but not to this list.
@@ -80,7 +80,7 @@ fn copy(from: &Database, to: &Database) -> Result<(), Failure> {
             "rewriting the store would lose table {}",
             uncopied.name()
         );
-        return Err(Failure::Disk(reason));
+        return Err(TransactionError::Disk(reason));
     }
     drop(tables);
     write.commit()?;
@@ -91,7 +91,7 @@ fn copy_table<K: Key + 'static, V: Value + 'static>(
     from: &ReadTransaction,
     to: &WriteTransaction,
     definition: TableDefinition<'_, K, V>,
-) -> Result<String, Failure> {
+) -> Result<String, TransactionError> {
     let source = from.open_table(definition)?;
     let mut target = to.open_table(definition)?;
     for entry in source.iter()? {

@@ -2,7 +2,7 @@
 
 use std::fs;
 
-use hafleet_model::{Digest, Document, DocumentKind, Header, Revision, Stamp, Texts};
+use hafleet_model::{Digest, Document, DocumentKind, Header, Revision, RevisionId, Attachments};
 use rand::rngs::StdRng;
 use rand::{RngExt as _, SeedableRng as _};
 
@@ -13,7 +13,7 @@ fn node(name: &str) -> NodeId {
 }
 
 fn document(term: u64, sequence: u64, body: &str) -> Document {
-    let revision_id = Stamp {
+    let revision_id = RevisionId {
         revision: Revision::new(Term(term), sequence),
         digest: Digest::of(body.as_bytes()),
     };
@@ -30,10 +30,10 @@ fn document(term: u64, sequence: u64, body: &str) -> Document {
     Document::new(header, body).unwrap()
 }
 
-fn put(document: &Document) -> Change {
-    Change {
+fn put(document: &Document) -> StoreChange {
+    StoreChange {
         put: Some(document.clone()),
-        ..Change::default()
+        ..StoreChange::default()
     }
 }
 
@@ -46,7 +46,7 @@ fn data_survives_reopening() {
         let store = Store::open(&path).unwrap();
         assert_eq!(store.begin_generation(&node("a"), 0).unwrap(), 1);
         assert_eq!(store.raise_term(Term(7)).unwrap(), Term(7));
-        store.change(DocumentKind::Spec, &put(&document)).unwrap();
+        store.apply(DocumentKind::Spec, &put(&document)).unwrap();
     }
     let store = Store::open(&path).unwrap();
     assert_eq!(store.begin_generation(&node("a"), 0).unwrap(), 2);
@@ -60,13 +60,13 @@ fn data_survives_reopening() {
     assert_eq!(
         history,
         [HistoryRecord {
-            stamp: document.stamp(),
+            stamp: document.revision_id(),
             header: Some(document.header().clone())
         }]
     );
     assert_eq!(
         store
-            .body(DocumentKind::Spec, document.stamp())
+            .body(DocumentKind::Spec, document.revision_id())
             .unwrap()
             .unwrap(),
         "body"
@@ -99,7 +99,7 @@ fn acknowledged_writes_survive_a_crash() {
             for sequence in 1..=40 {
                 let body = format!("{sequence}").repeat(3000);
                 writer_store
-                    .change(DocumentKind::Spec, &put(&document(1, sequence, &body)))
+                    .apply(DocumentKind::Spec, &put(&document(1, sequence, &body)))
                     .unwrap();
                 acknowledge.send(sequence).unwrap();
             }
@@ -207,7 +207,7 @@ fn damaged_store_never_returns_corrupt_data() {
         store.begin_generation(&node("a"), 0).unwrap();
         for (number, body) in bodies.iter().enumerate() {
             let document = document(1, number as u64 + 1, body);
-            store.change(DocumentKind::Spec, &put(&document)).unwrap();
+            store.apply(DocumentKind::Spec, &put(&document)).unwrap();
         }
     }
     let intact = fs::read(&path).unwrap();
@@ -282,9 +282,9 @@ fn members_are_stored_and_deleted() {
         last_seen_ms: 5,
     };
     store
-        .remember_members(&[member("a"), member("b")], &[])
+        .update_members(&[member("a"), member("b")], &[])
         .unwrap();
-    store.remember_members(&[], &["a".into()]).unwrap();
+    store.update_members(&[], &["a".into()]).unwrap();
     assert_eq!(store.members().unwrap(), [member("b")]);
 }
 
@@ -302,33 +302,33 @@ fn erased_bodies_leave_no_trace_in_the_file() {
     let (old, new) = (document(1, 1, SECRET), document(1, 2, "sealed"));
     store.raise_term(Term(7)).unwrap();
     store.begin_generation(&node("a"), 5).unwrap();
-    store.change(DocumentKind::Spec, &put(&old)).unwrap();
-    store.change(DocumentKind::Spec, &put(&new)).unwrap();
-    let conflict = Change {
+    store.apply(DocumentKind::Spec, &put(&old)).unwrap();
+    store.apply(DocumentKind::Spec, &put(&new)).unwrap();
+    let conflict = StoreChange {
         conflict: Some((document(1, 3, SECRET), ConflictReason::Fork)),
-        ..Change::default()
+        ..StoreChange::default()
     };
-    store.change(DocumentKind::Spec, &conflict).unwrap();
+    store.apply(DocumentKind::Spec, &conflict).unwrap();
     assert!(contains(&path));
 
     let is_plain = |body: &str| body != "sealed";
-    let erased = store.erase_bodies(DocumentKind::Spec, new.stamp(), is_plain);
+    let erased = store.erase_bodies(DocumentKind::Spec, new.revision_id(), is_plain);
     assert_eq!(erased.unwrap(), 2);
     store.rewrite().unwrap();
     assert!(!contains(&path));
-    let erased_again = store.erase_bodies(DocumentKind::Spec, new.stamp(), is_plain);
+    let erased_again = store.erase_bodies(DocumentKind::Spec, new.revision_id(), is_plain);
     assert_eq!(erased_again.unwrap(), 0);
 
     // The rewritten store remains usable, both now and after reopening.
     store
-        .change(DocumentKind::Spec, &put(&document(1, 4, "sealed")))
+        .apply(DocumentKind::Spec, &put(&document(1, 4, "sealed")))
         .unwrap();
     drop(store);
     let store = Store::open(&path).unwrap();
     assert_eq!(store.highest_term().unwrap(), Term(7));
     assert_eq!(store.history(DocumentKind::Spec).unwrap().len(), 3);
     assert_eq!(store.conflicts(DocumentKind::Spec).unwrap().len(), 1);
-    let body = |document: &Document| store.body(DocumentKind::Spec, document.stamp()).unwrap();
+    let body = |document: &Document| store.body(DocumentKind::Spec, document.revision_id()).unwrap();
     assert_eq!(body(&old), None);
     assert_eq!(body(&new).as_deref(), Some("sealed"));
     assert!(store.begin_generation(&node("b"), 5).is_err());
@@ -337,14 +337,14 @@ fn erased_bodies_leave_no_trace_in_the_file() {
 
 /// Returns the revision `sequence` with `texts` attached.
 fn with_texts(sequence: u64, texts: &[&str]) -> Document {
-    let mut attached = Texts::default();
+    let mut attached = Attachments::default();
     let digests = texts.iter().map(|text| attached.add(*text)).collect();
     let plain = document(1, sequence, &format!("body {sequence}"));
     let header = Header {
         kept: digests,
         ..plain.header().clone()
     };
-    Document::new(header, plain.body()).unwrap().with(&attached)
+    Document::new(header, plain.body()).unwrap().with_attachments(&attached)
 }
 
 #[test]
@@ -368,29 +368,29 @@ fn attached_files_are_deduplicated_and_garbage_collected() {
         with_texts(3, &["map", "new"]),
     );
     for document in [&first, &second, &third] {
-        store.change(kind, &put(document)).unwrap();
+        store.apply(kind, &put(document)).unwrap();
     }
     assert_eq!(file_count(&store), 3);
     assert_eq!(store.text(old_digests[1]).unwrap().as_deref(), Some("page"));
 
-    let trim = Change {
-        trimmed: vec![first.stamp()],
-        ..Change::default()
+    let trim = StoreChange {
+        trimmed: vec![first.revision_id()],
+        ..StoreChange::default()
     };
-    store.change(kind, &trim).unwrap();
+    store.apply(kind, &trim).unwrap();
     assert_eq!(file_count(&store), 3, "the second revision still references the files");
     // A conflict keeps its attached files too.
-    let lose = Change {
-        lost: vec![(second.stamp(), ConflictReason::Fork)],
-        ..Change::default()
+    let lose = StoreChange {
+        lost: vec![(second.revision_id(), ConflictReason::Fork)],
+        ..StoreChange::default()
     };
-    store.change(kind, &lose).unwrap();
+    store.apply(kind, &lose).unwrap();
     assert_eq!(file_count(&store), 3);
-    let evict = Change {
-        dropped: vec![second.stamp()],
-        ..Change::default()
+    let evict = StoreChange {
+        evicted_conflicts: vec![second.revision_id()],
+        ..StoreChange::default()
     };
-    store.change(kind, &evict).unwrap();
+    store.apply(kind, &evict).unwrap();
     assert_eq!(store.text(old_digests[1]).unwrap(), None);
     store.rewrite().unwrap();
     drop(store);
@@ -402,7 +402,7 @@ fn attached_files_are_deduplicated_and_garbage_collected() {
 }
 
 /// Closes the database, as a disk error would.
-fn lose(store: &Store) {
+fn simulate_disk_error(store: &Store) {
     drop(store.database.write().take());
 }
 
@@ -416,7 +416,7 @@ fn missing_store_is_not_recreated_after_a_disk_error() {
     let store = Store::open(&path).unwrap();
     store.begin_generation(&node("a"), 0).unwrap();
     store.promise(Term(4), &node("b")).unwrap();
-    lose(&store);
+    simulate_disk_error(&store);
     // Simulate an unmounted disk.
     fs::rename(&path, &aside).unwrap();
     for _ in 0..2 {
@@ -457,10 +457,10 @@ fn outdated_copy_is_rejected_on_reopening() {
     let earlier_run = copy("earlier run");
     let store = Store::open(&path).unwrap();
     store.begin_generation(&node("a"), 0).unwrap();
-    lose(&store);
+    simulate_disk_error(&store);
     let earlier_term = copy("earlier");
     store.raise_term(Term(2)).unwrap();
-    lose(&store);
+    simulate_disk_error(&store);
     let current = copy("now");
     for (outdated, expected) in [(earlier_run, "predates the start"), (earlier_term, "its term is 0")] {
         fs::copy(outdated, &path).unwrap();

@@ -2,20 +2,20 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use hafleet_model::{Digest, Header, Texts};
+use hafleet_model::{Digest, Header, Attachments};
 use redb::{
     ReadableTable as _, TableDefinition, TableError, TableHandle as _, UntypedTableHandle,
     WriteTransaction,
 };
 
 use super::documents::{BODIES, CONFLICTS, Conflict, HISTORY, HistoryRecord};
-use super::{Failure, Store, StoreError};
+use super::{TransactionError, Store, StoreError};
 
 /// Digest in hexadecimal → content. The table is created on first use, so a store without files stays compatible with
 /// older releases.
 pub(super) const TEXTS: TableDefinition<'_, &str, &str> = TableDefinition::new("texts");
 
-pub(super) fn is_of_texts(table: &UntypedTableHandle) -> bool {
+pub(super) fn is_texts_table(table: &UntypedTableHandle) -> bool {
     table.name() == TEXTS.name()
 }
 
@@ -51,9 +51,9 @@ impl Store {
 /// Stores the files in `texts`, skipping the digests in `known`.
 pub(super) fn put(
     transaction: &WriteTransaction,
-    texts: &Texts,
+    texts: &Attachments,
     known: &[Digest],
-) -> Result<(), Failure> {
+) -> Result<(), TransactionError> {
     let mut new = texts.iter().filter(|(digest, _)| !known.contains(digest));
     let Some(first) = new.next() else {
         return Ok(());
@@ -74,12 +74,12 @@ pub(super) fn put(
 pub(super) fn sweep(
     transaction: &WriteTransaction,
     mut candidates: BTreeSet<Digest>,
-) -> Result<(), Failure> {
+) -> Result<(), TransactionError> {
     if candidates.is_empty() {
         return Ok(());
     }
     let bodies = transaction.open_table(BODIES)?;
-    let mut mark_referenced = |kind: u8, header: &Header| -> Result<(), Failure> {
+    let mut mark_referenced = |kind: u8, header: &Header| -> Result<(), TransactionError> {
         let (revision, digest) = (header.stamp.revision, header.stamp.digest.to_string());
         let key = (kind, revision.term.0, revision.sequence, digest.as_str());
         if header.kept.iter().any(|digest| candidates.contains(digest)) && bodies.get(key)?.is_some()

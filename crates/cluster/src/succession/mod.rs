@@ -9,7 +9,7 @@
 //! applies.
 
 pub mod rules;
-mod successor;
+mod runner;
 
 use std::time::{Duration, Instant};
 
@@ -17,57 +17,57 @@ use hafleet_kit::Backoff;
 
 use crate::config::Timing;
 
-pub(crate) use successor::Successor;
+pub(crate) use runner::SuccessionRunner;
 
 /// The delay after the first failed attempt, which is short because peers may not have noticed the failure yet. It
 /// doubles with each further attempt.
-const FIRST_PAUSE: Duration = Duration::from_millis(50);
+const INITIAL_BACKOFF: Duration = Duration::from_millis(50);
 
 /// Schedules succession attempts while no leader is reachable.
 #[derive(Debug, Default)]
-pub(crate) struct Doubt {
-    since: Option<Instant>,
-    is_asking: bool,
+pub(crate) struct SuccessionTimer {
+    leaderless_since: Option<Instant>,
+    is_attempt_running: bool,
     /// The earliest time of the next attempt, and the backoff after that attempt.
-    again: Option<(Instant, Backoff)>,
+    retry: Option<(Instant, Backoff)>,
 }
 
-impl Doubt {
+impl SuccessionTimer {
     /// Resets the timer, because a leader is reachable or this node cannot tell.
-    pub(crate) fn end(&mut self) {
-        self.since = None;
-        self.again = None;
+    pub(crate) fn reset(&mut self) {
+        self.leaderless_since = None;
+        self.retry = None;
     }
 
     /// Returns whether to start an attempt, given that no leader is reachable and `nodes_ahead` nodes precede this one
     /// in the election order.
     ///
     /// After `true`, the caller must call [`SuccessionTimer::on_attempt_finished`].
-    pub(crate) fn is_to_ask(&mut self, now: Instant, nodes_ahead: u32, timing: &Timing) -> bool {
-        let since = *self.since.get_or_insert(now);
-        let slot = since + timing.turn.saturating_mul(nodes_ahead);
-        let earliest = self.again.as_ref().map_or(slot, |(retry_at, _)| slot.max(*retry_at));
-        if self.is_asking || now < earliest {
+    pub(crate) fn should_start(&mut self, now: Instant, nodes_ahead: u32, timing: &Timing) -> bool {
+        let since = *self.leaderless_since.get_or_insert(now);
+        let slot = since + timing.succession_stagger.saturating_mul(nodes_ahead);
+        let earliest = self.retry.as_ref().map_or(slot, |(retry_at, _)| slot.max(*retry_at));
+        if self.is_attempt_running || now < earliest {
             return false;
         }
-        self.is_asking = true;
+        self.is_attempt_running = true;
         true
     }
 
     /// Records the end of an attempt, and returns the backoff before the next one.
-    pub(crate) fn answered(&mut self, now: Instant, timing: &Timing) -> Duration {
-        self.is_asking = false;
-        let first = (now, Backoff::new(FIRST_PAUSE, timing.settle_silent));
-        let (retry_at, backoff) = self.again.get_or_insert(first);
-        let delay = backoff.failed();
+    pub(crate) fn on_attempt_finished(&mut self, now: Instant, timing: &Timing) -> Duration {
+        self.is_attempt_running = false;
+        let first = (now, Backoff::new(INITIAL_BACKOFF, timing.election_delay));
+        let (retry_at, backoff) = self.retry.get_or_insert(first);
+        let delay = backoff.next_delay();
         *retry_at = now + delay;
         delay
     }
 
     /// Returns whether the leader has been unreachable for long enough that peers would have noticed a real failure
     /// too.
-    pub(crate) fn has_lasted(&self, now: Instant, timing: &Timing) -> bool {
-        self.since
-            .is_some_and(|since| now.saturating_duration_since(since) >= timing.turn)
+    pub(crate) fn is_persistent(&self, now: Instant, timing: &Timing) -> bool {
+        self.leaderless_since
+            .is_some_and(|since| now.saturating_duration_since(since) >= timing.succession_stagger)
     }
 }

@@ -6,43 +6,43 @@ use std::sync::Arc;
 use hafleet_model::{NodeId, Term};
 
 use crate::documents::Documents;
-use crate::exchange::answer::Refusal;
-use crate::exchange::client::AskError;
+use crate::exchange::handlers::HandlerError;
+use crate::exchange::client::PeerCallError;
 use crate::view::{LinkState, View};
 use crate::vote::TermVote;
 
 /// The caller's next action.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum Next {
+pub enum SuccessionAction {
     /// Wait for another response.
     Wait,
     /// Call [`Succession::start_vote`]. If it succeeds, request these peers' promises for [`Succession::term`], as a
     /// leader does before writing, and pass each response to [`Succession::on_promise`].
-    AskPromises(Vec<NodeId>),
-    End(Outcome),
+    RequestPromises(Vec<NodeId>),
+    Finish(SuccessionOutcome),
 }
 
 /// The result of a succession attempt.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum Outcome {
+pub enum SuccessionOutcome {
     /// A quorum reaches no leader and has promised this term, which the node should claim immediately.
     Elected(Term),
     /// A peer can still reach this leader.
-    Heard(NodeId),
+    LeaderReachable(NodeId),
     /// Too few peers responded or promised.
-    Missed,
+    NoQuorum,
 }
 
 /// One attempt to replace a leader that this node cannot reach.
 #[derive(Debug, Clone)]
 pub struct Succession {
-    me: NodeId,
+    local_id: NodeId,
     view: Arc<View>,
     /// The peers that have not reported their leader yet.
-    missing: BTreeSet<NodeId>,
+    pending: BTreeSet<NodeId>,
     /// The nodes that reach no leader.
-    deaf: BTreeSet<NodeId>,
-    heard: Option<NodeId>,
+    leaderless: BTreeSet<NodeId>,
+    reported_leader: Option<NodeId>,
     /// The vote on the next term, which starts once a quorum reaches no leader.
     vote: Option<TermVote>,
 }
@@ -52,18 +52,18 @@ impl Succession {
     /// [`Succession::on_leader_response`].
     pub fn begin(local_id: &NodeId, view: &Arc<View>) -> Self {
         Self {
-            me: local_id.clone(),
+            local_id: local_id.clone(),
             view: Arc::clone(view),
-            missing: connected(view),
-            deaf: BTreeSet::from([local_id.clone()]),
-            heard: None,
+            pending: connected_peers(view),
+            leaderless: BTreeSet::from([local_id.clone()]),
+            reported_leader: None,
             vote: None,
         }
     }
 
     /// Returns the peers to query. Only connected peers are included, because the others would not respond in time.
     pub fn peers(&self) -> Vec<NodeId> {
-        self.missing.iter().cloned().collect()
+        self.pending.iter().cloned().collect()
     }
 
     /// Returns the term being voted on, once the vote has started.
@@ -72,53 +72,53 @@ impl Succession {
     }
 
     /// Records which leader a peer can reach.
-    pub fn heard(&mut self, from: &NodeId, response: Result<Option<NodeId>, AskError>) -> Next {
-        if self.vote.is_some() || !self.missing.remove(from) {
-            return Next::Wait;
+    pub fn on_leader_response(&mut self, from: &NodeId, response: Result<Option<NodeId>, PeerCallError>) -> SuccessionAction {
+        if self.vote.is_some() || !self.pending.remove(from) {
+            return SuccessionAction::Wait;
         }
         match response {
-            Ok(None) => drop(self.deaf.insert(from.clone())),
-            Ok(leader) => self.heard = leader,
+            Ok(None) => drop(self.leaderless.insert(from.clone())),
+            Ok(leader) => self.reported_leader = leader,
             Err(_) => {}
         }
-        if self.view.is_majority(&self.deaf) {
-            let mut voters = self.deaf.clone();
-            voters.remove(&self.me);
-            return Next::AskPromises(voters.into_iter().collect());
+        if self.view.forms_quorum(&self.leaderless) {
+            let mut voters = self.leaderless.clone();
+            voters.remove(&self.local_id);
+            return SuccessionAction::RequestPromises(voters.into_iter().collect());
         }
-        if !self.missing.is_empty() {
-            return Next::Wait;
+        if !self.pending.is_empty() {
+            return SuccessionAction::Wait;
         }
-        Next::End(self.heard.take().map_or(Outcome::Missed, Outcome::Heard))
+        SuccessionAction::Finish(self.reported_leader.take().map_or(SuccessionOutcome::NoQuorum, SuccessionOutcome::LeaderReachable))
     }
 
     /// Promises the next term to this node itself, so that it cannot promise that term to another candidate.
     ///
     /// # Errors
     /// Fails if this node has promised a later term to another node, or if the promise cannot be persisted.
-    pub fn promise(&mut self, documents: &Documents) -> Result<Term, Refusal> {
+    pub fn start_vote(&mut self, documents: &Documents) -> Result<Term, HandlerError> {
         let term = documents.highest_term()?.next();
-        let peers = self.deaf.iter().cloned();
+        let peers = self.leaderless.iter().cloned();
         self.vote = Some(TermVote::start(
-            &self.me, &self.view, term, peers, documents,
+            &self.local_id, &self.view, term, peers, documents,
         )?);
         Ok(term)
     }
 
     /// Records whether a peer has promised [`Succession::term`] to this node.
-    pub fn promised(&mut self, from: &NodeId, has_promised: bool) -> Next {
+    pub fn on_promise(&mut self, from: &NodeId, has_promised: bool) -> SuccessionAction {
         let Some(vote) = &mut self.vote else {
-            return Next::Wait;
+            return SuccessionAction::Wait;
         };
         match vote.record(from, has_promised).then(|| vote.outcome()) {
-            Some(Some(true)) => Next::End(Outcome::Elected(vote.term())),
-            Some(Some(false)) => Next::End(Outcome::Missed),
-            Some(None) | None => Next::Wait,
+            Some(Some(true)) => SuccessionAction::Finish(SuccessionOutcome::Elected(vote.term())),
+            Some(Some(false)) => SuccessionAction::Finish(SuccessionOutcome::NoQuorum),
+            Some(None) | None => SuccessionAction::Wait,
         }
     }
 }
 
-fn connected(view: &View) -> BTreeSet<NodeId> {
+fn connected_peers(view: &View) -> BTreeSet<NodeId> {
     let peers = view.live_peers();
     let connected = peers.filter(|peer| peer.link == Some(LinkState::Connected));
     connected.map(|peer| peer.report.id.clone()).collect()

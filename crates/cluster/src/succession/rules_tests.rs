@@ -6,11 +6,11 @@ use tempfile::TempDir;
 
 use super::*;
 use crate::clock::Clock;
-use crate::exchange::answer;
+use crate::exchange::handlers;
 use crate::facts::blank_report;
 use crate::leadership::Role;
 use crate::store::Store;
-use crate::view::{Liveness, Member, Standing};
+use crate::view::{Liveness, Member, LeadershipStatus};
 
 fn id(name: &str) -> NodeId {
     NodeId::new(name).unwrap()
@@ -26,14 +26,14 @@ fn view() -> Arc<View> {
         link: ["b", "c", "d"]
             .contains(&name)
             .then_some(LinkState::Connected),
-        lost: BTreeMap::new(),
+        conflict_digests: BTreeMap::new(),
         is_counted: true,
     });
     Arc::new(View {
         members: members.into(),
-        unmet_seeds: Vec::new(),
-        seeds_short: None,
-        leadership: Standing {
+        unreached_seeds: Vec::new(),
+        seed_shortfall: None,
+        leadership: LeadershipStatus {
             role: Role::Follower(id("e"), Term(4)),
             leader: Some(id("e")),
             term: Term(4),
@@ -44,7 +44,7 @@ fn view() -> Arc<View> {
 fn documents() -> (TempDir, Documents) {
     let directory = tempfile::tempdir().unwrap();
     let store = Store::open(directory.path().join("state.redb")).unwrap();
-    let documents = Documents::load(store, Clock::of_machine(), 10, Arc::default()).unwrap();
+    let documents = Documents::load(store, Clock::system(), 10, Arc::default()).unwrap();
     documents.raise_term(Term(4)).unwrap();
     (directory, documents)
 }
@@ -54,25 +54,25 @@ fn leaderless_quorum_elects_the_candidate() {
     let (_directory, documents) = documents();
     let mut succession = Succession::begin(&id("a"), &view());
     assert_eq!(succession.peers(), ["b", "c", "d"].map(id));
-    assert_eq!(succession.heard(&id("b"), Ok(None)), Next::Wait);
-    let action = succession.heard(&id("d"), Ok(None));
-    assert_eq!(action, Next::AskPromises(vec![id("b"), id("d")]));
-    assert_eq!(succession.promise(&documents).unwrap(), Term(5));
+    assert_eq!(succession.on_leader_response(&id("b"), Ok(None)), SuccessionAction::Wait);
+    let action = succession.on_leader_response(&id("d"), Ok(None));
+    assert_eq!(action, SuccessionAction::RequestPromises(vec![id("b"), id("d")]));
+    assert_eq!(succession.start_vote(&documents).unwrap(), Term(5));
     assert_eq!(
-        succession.heard(&id("c"), Ok(Some(id("e")))),
-        Next::Wait,
+        succession.on_leader_response(&id("c"), Ok(Some(id("e")))),
+        SuccessionAction::Wait,
         "responses are ignored once the vote has started"
     );
-    assert_eq!(succession.promised(&id("b"), true), Next::Wait);
-    assert_eq!(succession.promised(&id("b"), true), Next::Wait, "a duplicate promise is ignored");
+    assert_eq!(succession.on_promise(&id("b"), true), SuccessionAction::Wait);
+    assert_eq!(succession.on_promise(&id("b"), true), SuccessionAction::Wait, "a duplicate promise is ignored");
     assert_eq!(
-        succession.promised(&id("d"), true),
-        Next::End(Outcome::Elected(Term(5)))
+        succession.on_promise(&id("d"), true),
+        SuccessionAction::Finish(SuccessionOutcome::Elected(Term(5)))
     );
     // This node does not promise the same term to another candidate.
-    let rival = answer::heads(&documents, &id("b"), Term(5));
+    let rival = handlers::heads(&documents, &id("b"), Term(5));
     assert!(
-        matches!(rival, Err(Refusal::LaterTerm(Term(6)))),
+        matches!(rival, Err(HandlerError::LaterTerm(Term(6)))),
         "{rival:?}"
     );
 }
@@ -80,12 +80,12 @@ fn leaderless_quorum_elects_the_candidate() {
 #[test]
 fn isolated_node_learns_that_the_leader_is_reachable() {
     let mut succession = Succession::begin(&id("a"), &view());
-    assert_eq!(succession.heard(&id("b"), Ok(Some(id("e")))), Next::Wait);
-    assert_eq!(succession.heard(&id("c"), Ok(None)), Next::Wait);
-    let unimplemented = Err(AskError::Failed("Unimplemented".to_owned()));
+    assert_eq!(succession.on_leader_response(&id("b"), Ok(Some(id("e")))), SuccessionAction::Wait);
+    assert_eq!(succession.on_leader_response(&id("c"), Ok(None)), SuccessionAction::Wait);
+    let unimplemented = Err(PeerCallError::Failed("Unimplemented".to_owned()));
     assert_eq!(
-        succession.heard(&id("d"), unimplemented),
-        Next::End(Outcome::Heard(id("e")))
+        succession.on_leader_response(&id("d"), unimplemented),
+        SuccessionAction::Finish(SuccessionOutcome::LeaderReachable(id("e")))
     );
 }
 
@@ -93,12 +93,12 @@ fn isolated_node_learns_that_the_leader_is_reachable() {
 fn attempt_fails_without_enough_promises() {
     let (_directory, documents) = documents();
     let mut succession = Succession::begin(&id("a"), &view());
-    succession.heard(&id("b"), Ok(None));
-    succession.heard(&id("c"), Ok(None));
-    succession.promise(&documents).unwrap();
-    assert_eq!(succession.promised(&id("b"), true), Next::Wait);
+    succession.on_leader_response(&id("b"), Ok(None));
+    succession.on_leader_response(&id("c"), Ok(None));
+    succession.start_vote(&documents).unwrap();
+    assert_eq!(succession.on_promise(&id("b"), true), SuccessionAction::Wait);
     assert_eq!(
-        succession.promised(&id("c"), false),
-        Next::End(Outcome::Missed)
+        succession.on_promise(&id("c"), false),
+        SuccessionAction::Finish(SuccessionOutcome::NoQuorum)
     );
 }

@@ -8,9 +8,9 @@ mod writer;
 use std::net::SocketAddr;
 use std::sync::Arc;
 
-use hafleet_model::{DocumentKind, Header, NodeId, Revision, Texts};
+use hafleet_model::{DocumentKind, Header, NodeId, Revision, Attachments};
 
-use crate::absent::{self, Absent};
+use crate::absent_node::{self, AbsentNode};
 use crate::limits::MAX_TEXTS;
 use crate::store::StoreError;
 
@@ -50,8 +50,8 @@ pub struct WriteRequest {
     pub comment: String,
     /// Whether to write without a quorum. Endpoints never need one, so that discovery continues in every partition.
     pub force: bool,
-    /// The files that the body references, at most [`Texts::MAX_BYTES`] bytes in total.
-    pub texts: Texts,
+    /// The files that the body references, at most [`Attachments::MAX_BYTES`] bytes in total.
+    pub texts: Attachments,
 }
 
 impl std::fmt::Debug for WriteRequest {
@@ -68,7 +68,7 @@ impl std::fmt::Debug for WriteRequest {
 
 /// The result of a successful write.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Written {
+pub struct WriteReceipt {
     pub header: Header,
     /// The nodes that stored the revision, including this one.
     pub stored_by: Vec<NodeId>,
@@ -80,11 +80,11 @@ pub struct Written {
 
 /// The known replication state of a revision.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Holding {
+pub struct ReplicationStatus {
     /// The nodes that have the revision, including dead nodes that acknowledged it to this leader.
     pub nodes: Vec<NodeId>,
     /// The fleet size; see [`View::known_count`](crate::View::known_count).
-    pub known: usize,
+    pub known_members: usize,
     /// Whether the revision is certain to stay in the history: a quorum acknowledged it to the leader that wrote it, or
     /// it is the newest on all nodes.
     ///
@@ -95,10 +95,10 @@ pub struct Holding {
 
 /// The result of [`Cluster::ensure_committed`](crate::Cluster::ensure_committed).
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Confirmed {
+pub struct ConfirmedRevision {
     /// The original revision, or its rewritten successor with the same body.
     pub header: Header,
-    pub holding: Holding,
+    pub replication: ReplicationStatus,
 }
 
 /// The reason why nothing was written.
@@ -116,19 +116,19 @@ pub enum WriteError {
     #[error(
         "no quorum: only {live} of {known} known nodes are live, and more than half are required \
          (missing: {}): wait for them, or force the write",
-        absent::list(.missing)
+        absent_node::list(.missing)
     )]
-    NoMajority {
+    NoQuorum {
         /// The number of nodes that are live or that responded.
         live: usize,
         /// The number of known nodes, including unreached seeds.
         known: usize,
         /// The nodes that count towards the quorum but are unavailable.
-        missing: Vec<Absent>,
+        missing: Vec<AbsentNode>,
     },
     /// The newest revision does not match [`WriteRequest::expect`].
     #[error("{kind} is at {}, but {expected} was expected: review the changes and try again", revision_text(.found))]
-    Unexpected {
+    PreconditionFailed {
         kind: DocumentKind,
         expected: Expect,
         /// The actual newest revision.
@@ -145,7 +145,7 @@ pub enum WriteError {
     TooManyTexts(usize),
     /// This leader's term was superseded while the write was being prepared.
     #[error("another node became the leader: try again")]
-    Overtaken,
+    Superseded,
     #[error(transparent)]
     Store(#[from] StoreError),
     #[error("this agent is stopping")]

@@ -7,12 +7,12 @@
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
-use hafleet_model::{Document, DocumentKind, Header, NodeId, Origin, Revision, Stamp, Term, Texts};
+use hafleet_model::{Document, DocumentKind, Header, NodeId, FleetId, Revision, RevisionId, Term, Attachments};
 
-use super::{Expect, Holding, WriteError, WriteRequest, Written};
-use crate::absent::Absent;
+use super::{Expect, ReplicationStatus, WriteError, WriteRequest, WriteReceipt};
+use crate::absent_node::AbsentNode;
 use crate::documents::Documents;
-use crate::exchange::client::{AskError, PushOutcome};
+use crate::exchange::client::{PeerCallError, PushOutcome};
 use crate::leadership::Role;
 use crate::limits::{MAX_BODY_LEN, MAX_COMMENT_LEN, MAX_TEXTS};
 use crate::repair::RepairError;
@@ -21,13 +21,13 @@ use crate::terms::is_far_above;
 use crate::view::View;
 
 /// The number of ancestor IDs in the first push. A peer that is further behind requests the full ancestry.
-const SHORT_ANCESTRY: usize = 16;
+const SHORT_ANCESTRY_LEN: usize = 16;
 
 /// The caller's next action for a write.
 #[derive(Debug)]
-pub enum Step {
+pub enum WriteStep {
     /// Request these peers' heads and promises for [`PendingWrite::term`], then call [`PendingWrite::on_heads`].
-    AskHeads {
+    RequestHeads {
         peers: Vec<NodeId>,
     },
     /// Fetch and adopt this peer's newest revision, then call [`PendingWrite::on_fetched`].
@@ -38,30 +38,30 @@ pub enum Step {
     /// [`PendingWrite::finish`].
     Append,
     /// Fail the write. Nothing was stored.
-    Refuse {
+    Reject {
         error: WriteError,
         /// A later term that the caller must record, so that this node claims a higher term and peers accept its writes
         /// again.
-        learned: Option<Term>,
+        later_term: Option<Term>,
     },
 }
 
 /// A peer's response to a heads request.
-pub type Answer = Result<Vec<(DocumentKind, Stamp)>, AskError>;
+pub type HeadsResponse = Result<Vec<(DocumentKind, RevisionId)>, PeerCallError>;
 
 /// A write in progress. The caller must serialize the writes of each document.
 #[derive(Debug)]
-pub struct Write {
-    me: NodeId,
+pub struct PendingWrite {
+    local_id: NodeId,
     request: WriteRequest,
     term: Term,
-    goes_on_alone: bool,
+    skips_quorum: bool,
     /// The view at the start of the write.
     view: Arc<View>,
     now_ms: i64,
 }
 
-impl Write {
+impl PendingWrite {
     /// Starts a write at the Unix time `now_ms`. `prepared_term` is the term in which an earlier write of this document
     /// already collected promises.
     ///
@@ -73,25 +73,25 @@ impl Write {
         view: &Arc<View>,
         prepared_term: Option<Term>,
         now_ms: i64,
-    ) -> Result<(Self, Step), WriteError> {
+    ) -> Result<(Self, WriteStep), WriteError> {
         check_size(&request)?;
-        let term = leading(view)?;
+        let term = leader_term(view)?;
         let skips_quorum = request.force || request.kind.is_observed();
-        if !skips_quorum && !view.has_majority() {
-            return Err(no_majority(view, now_ms));
+        if !skips_quorum && !view.has_quorum() {
+            return Err(no_quorum_error(view, now_ms));
         }
         let step = if prepared_term == Some(term) {
-            Step::Append
+            WriteStep::Append
         } else {
-            Step::AskHeads {
+            WriteStep::RequestHeads {
                 peers: live_peers(view),
             }
         };
         let write = Self {
-            me: local_id.clone(),
+            local_id: local_id.clone(),
             request,
             term,
-            goes_on_alone: skips_quorum,
+            skips_quorum,
             view: Arc::clone(view),
             now_ms,
         };
@@ -107,25 +107,25 @@ impl Write {
     }
 
     /// Processes the peers' heads. Revisions from another fleet are ignored.
-    pub fn heard(&self, documents: &Documents, responses: &[(NodeId, Answer)]) -> Step {
-        let local_head = documents.newest(self.kind()).map(|newest| newest.stamp());
+    pub fn on_heads(&self, documents: &Documents, responses: &[(NodeId, HeadsResponse)]) -> WriteStep {
+        let local_head = documents.newest(self.kind()).map(|newest| newest.revision_id());
         let later = responses
             .iter()
-            .filter_map(|(_, response)| response.as_ref().err().and_then(later_term))
+            .filter_map(|(_, response)| response.as_ref().err().and_then(later_term_of))
             // A response with an implausible term counts as no response.
             .filter(|later| !is_far_above(*later, self.term));
         if let Some(later) = later.max() {
-            return Step::Refuse {
-                error: WriteError::Overtaken,
-                learned: Some(later),
+            return WriteStep::Reject {
+                error: WriteError::Superseded,
+                later_term: Some(later),
             };
         }
         let responders = responses.iter().filter(|(_, response)| response.is_ok());
-        let responders: Vec<_> = responders.map(|(id, _)| id).chain([&self.me]).collect();
-        if !self.view.is_majority(responders.iter().copied()) && !self.goes_on_alone {
-            return refuse(self.unanswered(responders.len(), responses));
+        let responders: Vec<_> = responders.map(|(id, _)| id).chain([&self.local_id]).collect();
+        if !self.view.forms_quorum(responders.iter().copied()) && !self.skips_quorum {
+            return reject(self.too_few_responses(responders.len(), responses));
         }
-        let origin = documents.named_origin();
+        let origin = documents.effective_origin();
         let is_foreign = |id: &NodeId| {
             let holder = self.view.member(id);
             holder.is_some_and(|holder| self.view.is_foreign(origin, holder))
@@ -138,26 +138,26 @@ impl Write {
                 .filter(|(kind, revision_id)| {
                     *kind == self.kind()
                         && !is_far_above(revision_id.revision.term, self.term)
-                        && !documents.is_of_others(*kind, *revision_id)
+                        && !documents.is_foreign_conflict(*kind, *revision_id)
                 })
                 .map(move |(_, revision_id)| (*revision_id, id))
         });
         match heads.max() {
-            Some((highest, holder)) if local_head.is_none_or(|local_head| local_head < highest) => Step::Fetch {
+            Some((highest, holder)) if local_head.is_none_or(|local_head| local_head < highest) => WriteStep::Fetch {
                 from: holder.clone(),
             },
-            _ => Step::Append,
+            _ => WriteStep::Append,
         }
     }
 
     /// Processes the result of fetching the newest revision.
-    pub fn fetched(&self, result: Result<(), RepairError>) -> Step {
+    pub fn on_fetched(&self, result: Result<(), RepairError>) -> WriteStep {
         match result {
-            Ok(()) => Step::Append,
-            Err(RepairError::Store(error)) => refuse(WriteError::Store(error)),
+            Ok(()) => WriteStep::Append,
+            Err(RepairError::Store(error)) => reject(WriteError::Store(error)),
             Err(error) => {
                 tracing::warn!(kind = %self.kind(), %error, "failed to fetch the newest revision before writing");
-                refuse(WriteError::Overtaken)
+                reject(WriteError::Superseded)
             }
         }
     }
@@ -175,44 +175,44 @@ impl Write {
         entropy: u128,
         still_leads: impl FnOnce(Term) -> bool,
     ) -> Result<Arc<Document>, WriteError> {
-        let origin = documents.named_origin();
+        let origin = documents.effective_origin();
         let origin = origin.or_else(|| {
-            self.may_draw_origin()
-                .then(|| Origin::drawn(self.view.known_count(), entropy))
+            self.can_generate_origin()
+                .then(|| FleetId::generate(self.view.known_count(), entropy))
         });
         let append = || {
             documents.append(self.kind(), |newest| {
                 if !still_leads(self.term)
                     || newest.is_some_and(|newest| newest.revision.term > self.term)
                 {
-                    return Err(WriteError::Overtaken);
+                    return Err(WriteError::Superseded);
                 }
-                self.successor(newest, origin)
+                self.build_revision(newest, origin)
             })
         };
         // This node may have made a promise to another leader since its view was last refreshed.
-        match documents.promised((&self.me, self.term), append)? {
+        match documents.with_promise((&self.local_id, self.term), append)? {
             Ok(appended) => appended,
             Err(later) => {
                 // If this node remains the leader, it will claim a term above this one.
                 documents.raise_term(later)?;
-                Err(WriteError::Overtaken)
+                Err(WriteError::Superseded)
             }
         }
     }
 
     /// Returns whether this write may generate the fleet identity. Only spec writes do, because the next spec's writer
     /// learns of the identity from its quorum.
-    fn may_draw_origin(&self) -> bool {
+    fn can_generate_origin(&self) -> bool {
         let is_spec = self.kind() == DocumentKind::Spec;
-        is_spec && !self.request.force && self.view.may_draw_origin()
+        is_spec && !self.request.force && self.view.can_generate_origin()
     }
 
     /// Checks the precondition and builds the successor of `newest`.
-    fn successor(
+    fn build_revision(
         &self,
-        newest: Option<Stamp>,
-        origin: Option<Origin>,
+        newest: Option<RevisionId>,
+        origin: Option<FleetId>,
     ) -> Result<Document, WriteError> {
         let request = &self.request;
         let current = newest.map(|newest| newest.revision);
@@ -222,7 +222,7 @@ impl Write {
             Expect::Revision(revision) => current == Some(revision),
         };
         if !is_expected {
-            return Err(WriteError::Unexpected {
+            return Err(WriteError::PreconditionFailed {
                 kind: request.kind,
                 expected: request.expect,
                 found: current,
@@ -230,9 +230,9 @@ impl Write {
         }
         let sequence = current.map_or(0, |current| current.sequence).saturating_add(1);
         let revision = Revision::new(self.term, sequence);
-        let document = Document::of(Arc::clone(&request.body), |digest| Header {
+        let document = Document::from_body(Arc::clone(&request.body), |digest| Header {
             kind: request.kind,
-            stamp: Stamp { revision, digest },
+            stamp: RevisionId { revision, digest },
             parent: newest,
             author: request.author.clone(),
             comment: request.comment.clone(),
@@ -240,17 +240,17 @@ impl Write {
             origin,
             kept: request.texts.iter().map(|(digest, _)| digest).collect(),
         });
-        Ok(document.with(&request.texts))
+        Ok(document.with_attachments(&request.texts))
     }
 
     /// Completes the write. `stored` lists the peers that acknowledged `document`.
-    pub fn pushed(&self, document: &Document, view: &View, stored: Vec<NodeId>) -> Written {
+    pub fn finish(&self, document: &Document, view: &View, stored: Vec<NodeId>) -> WriteReceipt {
         let mut stored_by = stored;
-        stored_by.push(self.me.clone());
+        stored_by.push(self.local_id.clone());
         stored_by.sort();
-        Written {
+        WriteReceipt {
             header: document.header().clone(),
-            committed: view.is_majority(&stored_by),
+            committed: view.forms_quorum(&stored_by),
             known_members: view.known_count(),
             stored_by,
         }
@@ -260,10 +260,10 @@ impl Write {
     ///
     /// # Errors
     /// Fails if the store cannot be written. The next spec write retries.
-    pub fn settle_origin(
+    pub fn commit_origin(
         &self,
         documents: &Documents,
-        receipt: &Written,
+        receipt: &WriteReceipt,
     ) -> Result<(), StoreError> {
         let Header { kind, origin, .. } = receipt.header;
         let is_committed = receipt.committed && kind == DocumentKind::Spec && !self.request.force;
@@ -277,7 +277,7 @@ impl Write {
     }
 
     /// Builds the error for a write in which too few peers responded, although enough appeared live.
-    fn unanswered(&self, responder_count: usize, responses: &[(NodeId, Answer)]) -> WriteError {
+    fn too_few_responses(&self, responder_count: usize, responses: &[(NodeId, HeadsResponse)]) -> WriteError {
         let mut missing = self.view.absent(self.now_ms);
         for id in live_peers(&self.view) {
             let response = responses.iter().find(|(peer, _)| *peer == id);
@@ -286,13 +286,13 @@ impl Write {
                 Some((_, Err(error))) => error.to_string(),
                 None => "not connected".to_owned(),
             };
-            missing.push(Absent {
+            missing.push(AbsentNode {
                 name: id.to_string(),
                 reason,
-                unseen_for: None,
+                last_seen_ago: None,
             });
         }
-        WriteError::NoMajority {
+        WriteError::NoQuorum {
             live: responder_count,
             known: self.view.known_count(),
             missing,
@@ -304,51 +304,51 @@ impl Write {
 /// it.
 #[derive(Debug, Clone)]
 pub struct Push {
-    ancestry: Arc<[Stamp]>,
-    is_whole: bool,
+    ancestry: Arc<[RevisionId]>,
+    sends_full_ancestry: bool,
 }
 
 /// The interpretation of a peer's response to a push.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum Pushed {
+pub enum PushStatus {
     Stored,
     /// Push again with the updated [`Push::ancestry`].
-    Again,
+    Retry,
     /// The peer is not known to have stored the revision.
     NotStored {
         /// A later term that the peer reported, which the caller must record.
-        learned: Option<Term>,
+        later_term: Option<Term>,
     },
 }
 
 impl Push {
     /// Creates the push of a revision with this ancestry, newest first.
-    pub fn new(ancestry: Arc<[Stamp]>) -> Self {
-        let sends_full_ancestry = ancestry.len() <= SHORT_ANCESTRY;
-        Self { ancestry, is_whole: sends_full_ancestry }
+    pub fn new(ancestry: Arc<[RevisionId]>) -> Self {
+        let sends_full_ancestry = ancestry.len() <= SHORT_ANCESTRY_LEN;
+        Self { ancestry, sends_full_ancestry }
     }
 
     /// Returns the ancestry to send with the next attempt.
-    pub fn ancestry(&self) -> &[Stamp] {
-        match self.is_whole {
+    pub fn ancestry(&self) -> &[RevisionId] {
+        match self.sends_full_ancestry {
             true => &self.ancestry,
-            false => self.ancestry.get(..SHORT_ANCESTRY).unwrap_or_default(),
+            false => self.ancestry.get(..SHORT_ANCESTRY_LEN).unwrap_or_default(),
         }
     }
 
     /// Processes the peer's response.
-    pub fn answered(&mut self, response: &Result<PushOutcome, AskError>) -> Pushed {
+    pub fn on_response(&mut self, response: &Result<PushOutcome, PeerCallError>) -> PushStatus {
         match response {
-            Ok(PushOutcome::Stored) => Pushed::Stored,
-            Ok(PushOutcome::NeedsAncestry) if !self.is_whole => {
-                self.is_whole = true;
-                Pushed::Again
+            Ok(PushOutcome::Stored) => PushStatus::Stored,
+            Ok(PushOutcome::NeedsAncestry) if !self.sends_full_ancestry => {
+                self.sends_full_ancestry = true;
+                PushStatus::Retry
             }
-            Ok(PushOutcome::NeedsAncestry | PushOutcome::Refused) => {
-                Pushed::NotStored { learned: None }
+            Ok(PushOutcome::NeedsAncestry | PushOutcome::Rejected) => {
+                PushStatus::NotStored { later_term: None }
             }
-            Err(error) => Pushed::NotStored {
-                learned: later_term(error),
+            Err(error) => PushStatus::NotStored {
+                later_term: later_term_of(error),
             },
         }
     }
@@ -356,11 +356,11 @@ impl Push {
 
 /// Returns a revision's replication status. `acknowledged` are the nodes that stored it for the leader that wrote it,
 /// and `newest` are those that report it as their head.
-pub fn holding(view: &View, acknowledged: &BTreeSet<NodeId>, newest: &BTreeSet<NodeId>) -> Holding {
-    Holding {
+pub fn replication_status(view: &View, acknowledged: &BTreeSet<NodeId>, newest: &BTreeSet<NodeId>) -> ReplicationStatus {
+    ReplicationStatus {
         nodes: acknowledged.union(newest).cloned().collect(),
-        known: view.known_count(),
-        is_committed: view.is_majority(acknowledged) || view.is_everyone(newest),
+        known_members: view.known_count(),
+        is_committed: view.forms_quorum(acknowledged) || view.includes_all_members(newest),
     }
 }
 
@@ -369,23 +369,23 @@ pub fn live_peers(view: &View) -> Vec<NodeId> {
     peers.map(|member| member.report.id.clone()).collect()
 }
 
-fn refuse(error: WriteError) -> Step {
-    Step::Refuse {
+fn reject(error: WriteError) -> WriteStep {
+    WriteStep::Reject {
         error,
-        learned: None,
+        later_term: None,
     }
 }
 
-fn no_majority(view: &View, now_ms: i64) -> WriteError {
+fn no_quorum_error(view: &View, now_ms: i64) -> WriteError {
     let (live, known) = view.quorum_counts();
-    WriteError::NoMajority {
+    WriteError::NoQuorum {
         live,
         known,
         missing: view.absent(now_ms),
     }
 }
 
-fn leading(view: &View) -> Result<Term, WriteError> {
+fn leader_term(view: &View) -> Result<Term, WriteError> {
     let reason = match &view.leadership.role {
         Role::Leader(term) => return Ok(*term),
         Role::Follower(id, term) => format!("{id} is the leader of term {term}"),
@@ -396,9 +396,9 @@ fn leading(view: &View) -> Result<Term, WriteError> {
     Err(WriteError::NotLeader { leader, reason })
 }
 
-fn later_term(error: &AskError) -> Option<Term> {
+fn later_term_of(error: &PeerCallError) -> Option<Term> {
     match error {
-        AskError::LaterTerm(term) => Some(*term),
+        PeerCallError::LaterTerm(term) => Some(*term),
         _ => None,
     }
 }
@@ -408,7 +408,7 @@ fn check_size(request: &WriteRequest) -> Result<(), WriteError> {
         ("body", request.body.len(), MAX_BODY_LEN),
         ("author", request.author.len(), MAX_COMMENT_LEN),
         ("comment", request.comment.len(), MAX_COMMENT_LEN),
-        ("total content of the attached files", request.texts.bytes(), Texts::MAX_BYTES),
+        ("total content of the attached files", request.texts.total_bytes(), Attachments::MAX_BYTES),
     ];
     let files = request.texts.iter().count();
     if files > MAX_TEXTS {

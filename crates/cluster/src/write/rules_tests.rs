@@ -4,10 +4,10 @@ use std::collections::BTreeMap;
 
 use super::*;
 use crate::clock::Clock;
-use crate::exchange::answer::{self, Leader, Refusal};
+use crate::exchange::handlers::{self, Leader, HandlerError};
 use crate::facts::blank_report;
 use crate::store::Store;
-use crate::view::{Liveness, Member, Standing};
+use crate::view::{Liveness, Member, LeadershipStatus};
 
 fn node() -> NodeId {
     NodeId::new("a").unwrap()
@@ -30,22 +30,22 @@ fn fleet(names: &[&str], term: Term) -> Arc<View> {
         last_seen_ms: 0,
         is_self: *name == "a",
         link: None,
-        lost: BTreeMap::new(),
+        conflict_digests: BTreeMap::new(),
         is_counted: true,
     };
     Arc::new(View {
         members: names.iter().map(member).collect(),
-        unmet_seeds: Vec::new(),
-        seeds_short: None,
-        leadership: Standing::of(&Role::Leader(term), &node(), term),
+        unreached_seeds: Vec::new(),
+        seed_shortfall: None,
+        leadership: LeadershipStatus::from_role(&Role::Leader(term), &node(), term),
     })
 }
 
-fn begin(view: &Arc<View>) -> Write {
-    begin_by(&node(), view)
+fn begin(view: &Arc<View>) -> PendingWrite {
+    begin_as(&node(), view)
 }
 
-fn begin_by(leader: &NodeId, view: &Arc<View>) -> Write {
+fn begin_as(leader: &NodeId, view: &Arc<View>) -> PendingWrite {
     let request = WriteRequest {
         kind: DocumentKind::Spec,
         body: "body".into(),
@@ -53,28 +53,28 @@ fn begin_by(leader: &NodeId, view: &Arc<View>) -> Write {
         author: "ada".into(),
         comment: String::new(),
         force: false,
-        texts: Texts::default(),
+        texts: Attachments::default(),
     };
-    Write::begin(leader, request, view, None, 0).unwrap().0
+    PendingWrite::begin(leader, request, view, None, 0).unwrap().0
 }
 
 #[test]
 fn leader_cannot_write_after_promising_a_later_term() {
     let directory = tempfile::tempdir().unwrap();
     let store = Store::open(directory.path().join("state.redb")).unwrap();
-    let documents = Documents::load(store, Clock::of_machine(), 10, Arc::default()).unwrap();
+    let documents = Documents::load(store, Clock::system(), 10, Arc::default()).unwrap();
     documents.raise_term(Term(5)).unwrap();
     let view = view(Term(5));
     let other = NodeId::new("n9").unwrap();
     let (first, second) = (begin(&view), begin(&view));
     assert!(first.append(&documents, 1 << 64, |_| true).is_ok());
     // A later leader reads this node's heads, and will write on top of them.
-    assert_eq!(answer::heads(&documents, &other, Term(6)).unwrap().len(), 1);
+    assert_eq!(handlers::heads(&documents, &other, Term(6)).unwrap().len(), 1);
     let late = second.append(&documents, 1 << 64, |_| true);
-    assert!(matches!(late, Err(WriteError::Overtaken)), "{late:?}");
+    assert!(matches!(late, Err(WriteError::Superseded)), "{late:?}");
     assert_eq!(documents.history(DocumentKind::Spec).unwrap().len(), 1);
-    let stale = answer::heads(&documents, &node(), Term(5));
-    assert!(matches!(stale, Err(Refusal::LaterTerm(Term(6)))));
+    let stale = handlers::heads(&documents, &node(), Term(5));
+    assert!(matches!(stale, Err(HandlerError::LaterTerm(Term(6)))));
 }
 
 #[test]
@@ -84,23 +84,23 @@ fn term_is_promised_to_one_leader_across_restarts() {
     let other = NodeId::new("n9").unwrap();
     let load = || {
         let store = Store::open(&path).unwrap();
-        Documents::load(store, Clock::of_machine(), 10, Arc::default()).unwrap()
+        Documents::load(store, Clock::system(), 10, Arc::default()).unwrap()
     };
     let documents = load();
-    assert!(answer::heads(&documents, &other, Term(5)).is_ok());
+    assert!(handlers::heads(&documents, &other, Term(5)).is_ok());
     drop(documents);
     let documents = load();
     let write = begin(&view(Term(5)));
     let result = write.append(&documents, 1 << 64, |_| true);
-    assert!(matches!(result, Err(WriteError::Overtaken)), "{result:?}");
+    assert!(matches!(result, Err(WriteError::Superseded)), "{result:?}");
     // The node raises its term, so it cannot lead the term in which the other leader writes.
     assert_eq!(documents.highest_term().unwrap(), Term(6));
-    let rival = answer::heads(&documents, &node(), Term(5));
+    let rival = handlers::heads(&documents, &node(), Term(5));
     assert!(
-        matches!(rival, Err(Refusal::LaterTerm(Term(6)))),
+        matches!(rival, Err(HandlerError::LaterTerm(Term(6)))),
         "{rival:?}"
     );
-    assert!(answer::heads(&documents, &node(), Term(7)).is_ok());
+    assert!(handlers::heads(&documents, &node(), Term(7)).is_ok());
 }
 
 fn leader_of(id: &NodeId, term: Term) -> Leader<'_> {
@@ -113,7 +113,7 @@ fn leader_of(id: &NodeId, term: Term) -> Leader<'_> {
 
 fn open(directory: &tempfile::TempDir, name: &str) -> Documents {
     let store = Store::open(directory.path().join(name)).unwrap();
-    Documents::load(store, Clock::of_machine(), 10, Arc::default()).unwrap()
+    Documents::load(store, Clock::system(), 10, Arc::default()).unwrap()
 }
 
 #[test]
@@ -128,42 +128,42 @@ fn revision_fetched_by_a_majority_is_not_committed() {
     // A quorum makes its promise to the leader of term 2, and one of its members then fetches that write.
     for documents in [&b, &c] {
         assert!(
-            answer::heads(documents, &id("b"), Term(2))
+            handlers::heads(documents, &id("b"), Term(2))
                 .unwrap()
                 .is_empty()
         );
     }
-    let (document, ancestry) = answer::fetch(&a, DocumentKind::Spec, Some(first.stamp())).unwrap();
-    crate::repair::rules::take_in(&c, document, &ancestry).unwrap();
+    let (document, ancestry) = handlers::fetch(&a, DocumentKind::Spec, Some(first.revision_id())).unwrap();
+    crate::repair::rules::adopt_fetched(&c, document, &ancestry).unwrap();
     let ids = |names: &[&str]| names.iter().map(|name| id(name)).collect::<BTreeSet<_>>();
-    let status = holding(&first_view, &ids(&["a"]), &ids(&["a", "c"]));
+    let status = replication_status(&first_view, &ids(&["a"]), &ids(&["a", "c"]));
     assert_eq!((status.nodes.len(), status.is_committed), (2, false));
     // The later leader's write wins, and the first write becomes a conflict on the nodes that have it.
-    let later = begin_by(&id("b"), &fleet(&names, Term(2)));
+    let later = begin_as(&id("b"), &fleet(&names, Term(2)));
     let later = later.append(&b, 1 << 64, |_| true).unwrap();
-    let stored = answer::store(&c, leader_of(&id("b"), Term(2)), (*later).clone(), &[]).unwrap();
-    assert_eq!(stored, crate::documents::Outcome::Adopted { lost: 1 });
-    assert!(c.is_conflict(DocumentKind::Spec, first.stamp()));
+    let stored = handlers::store(&c, leader_of(&id("b"), Term(2)), (*later).clone(), &[]).unwrap();
+    assert_eq!(stored, crate::documents::AdoptOutcome::Adopted { lost: 1 });
+    assert!(c.is_conflict(DocumentKind::Spec, first.revision_id()));
     // A revision is committed if it is the newest on all nodes, or if a quorum acknowledged it to its leader.
-    assert!(holding(&first_view, &ids(&["a"]), &ids(&names)).is_committed);
-    assert!(holding(&first_view, &ids(&["a", "b"]), &ids(&["a"])).is_committed);
+    assert!(replication_status(&first_view, &ids(&["a"]), &ids(&names)).is_committed);
+    assert!(replication_status(&first_view, &ids(&["a", "b"]), &ids(&["a"])).is_committed);
 }
 
 #[test]
 fn revision_adopted_before_the_identity_is_served_as_local() {
     let directory = tempfile::tempdir().unwrap();
     let [a, b] = ["a", "b"].map(|name| open(&directory, name));
-    let (local_origin, foreign_origin) = (Origin::drawn(3, 0), Origin::drawn(1, 0));
+    let (local_origin, foreign_origin) = (FleetId::generate(3, 0), FleetId::generate(1, 0));
     let foreign = begin(&fleet(&["a", "b"], Term(1))).append(&a, 1 << 64, |_| true);
-    let foreign = (*foreign.unwrap()).clone().of_fleet(foreign_origin);
+    let foreign = (*foreign.unwrap()).clone().with_fleet_id(foreign_origin);
     let other = open(&directory, "other");
     other.adopt(foreign.clone(), &[], true).unwrap();
     for documents in [&other, &b] {
         documents.set_origin(Some(local_origin)).unwrap();
     }
-    let (document, ancestry) = answer::fetch(&other, DocumentKind::Spec, None).unwrap();
-    crate::repair::rules::take_in(&b, document, &ancestry).unwrap();
-    assert!(b.is_in_history(DocumentKind::Spec, foreign.stamp()));
+    let (document, ancestry) = handlers::fetch(&other, DocumentKind::Spec, None).unwrap();
+    crate::repair::rules::adopt_fetched(&b, document, &ancestry).unwrap();
+    assert!(b.is_in_history(DocumentKind::Spec, foreign.revision_id()));
 }
 
 #[test]
@@ -172,26 +172,26 @@ fn implausible_term_is_neither_promised_nor_learned() {
     let documents = open(&directory, "a");
     let (implausible, liar) = (Term(1 << 50), NodeId::new("n9").unwrap());
     documents.raise_term(Term(7)).unwrap();
-    let promised = answer::heads(&documents, &liar, implausible);
-    assert!(matches!(promised, Err(Refusal::Invalid(_))), "{promised:?}");
+    let promised = handlers::heads(&documents, &liar, implausible);
+    assert!(matches!(promised, Err(HandlerError::Invalid(_))), "{promised:?}");
     let pushed = begin(&view(Term(8))).append(&documents, 0, |_| true);
     let document = (*pushed.unwrap()).clone();
-    let stored = answer::store(&documents, leader_of(&liar, implausible), document, &[]);
-    assert!(matches!(stored, Err(Refusal::Invalid(_))), "{stored:?}");
+    let stored = handlers::store(&documents, leader_of(&liar, implausible), document, &[]);
+    assert!(matches!(stored, Err(HandlerError::Invalid(_))), "{stored:?}");
     assert_eq!(documents.learn_term(implausible).unwrap(), Term(8));
     assert_eq!(documents.highest_term().unwrap(), Term(8));
     // A heads response with an implausible term counts as no response, and does not abort the write.
     let fleet = fleet(&["a", "b", "c"], Term(9));
     let responses = [
-        (NodeId::new("b").unwrap(), Err(AskError::LaterTerm(implausible))),
+        (NodeId::new("b").unwrap(), Err(PeerCallError::LaterTerm(implausible))),
         (NodeId::new("c").unwrap(), Ok(Vec::new())),
     ];
-    let step = begin(&fleet).heard(&documents, &responses);
-    assert!(matches!(step, Step::Append), "{step:?}");
+    let step = begin(&fleet).on_heads(&documents, &responses);
+    assert!(matches!(step, WriteStep::Append), "{step:?}");
 }
 
 /// Returns a view in which all agents except `old` support fleet identities.
-fn knowing(names: &[&str], old: &[&str]) -> Arc<View> {
+fn with_origin_support(names: &[&str], old: &[&str]) -> Arc<View> {
     let mut view = View::clone(&fleet(names, Term(1)));
     for member in &mut view.members {
         let report = Arc::make_mut(&mut member.report);
@@ -211,20 +211,20 @@ fn identity_is_committed_by_a_quorum_write() {
         let document = write.append(&documents, 5 << 64, |_| true).unwrap();
         (write, document)
     };
-    let (upgraded, mixed) = (knowing(&names, &[]), knowing(&names, &["c"]));
+    let (upgraded, mixed) = (with_origin_support(&names, &[]), with_origin_support(&names, &["c"]));
     assert_eq!(write(&mixed, false).1.header().origin, None);
     assert_eq!(write(&upgraded, true).1.header().origin, None, "forced");
     let (first, document) = write(&upgraded, false);
     let generated = document.header().origin;
     assert!(generated.is_some());
     // The identity takes effect once a quorum has it, and no other identity is generated in the meantime.
-    let uncommitted = first.pushed(&document, &upgraded, Vec::new());
-    first.settle_origin(&documents, &uncommitted).unwrap();
+    let uncommitted = first.finish(&document, &upgraded, Vec::new());
+    first.commit_origin(&documents, &uncommitted).unwrap();
     assert_eq!(documents.origin(), None);
     let (second, document) = write(&upgraded, false);
     assert_eq!(document.header().origin, generated);
-    let committed = second.pushed(&document, &upgraded, vec![NodeId::new("b").unwrap()]);
-    second.settle_origin(&documents, &committed).unwrap();
+    let committed = second.finish(&document, &upgraded, vec![NodeId::new("b").unwrap()]);
+    second.commit_origin(&documents, &committed).unwrap();
     assert_eq!(documents.origin(), generated);
     assert_eq!(write(&mixed, true).1.header().origin, generated);
 }

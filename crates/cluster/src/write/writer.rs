@@ -6,15 +6,15 @@ use std::time::{Duration, Instant};
 
 use futures_util::future::join_all;
 use futures_util::stream::{FuturesUnordered, StreamExt as _};
-use hafleet_model::{Document, DocumentKind, NodeId, Origin, Stamp, Term};
+use hafleet_model::{Document, DocumentKind, NodeId, FleetId, RevisionId, Term};
 use tokio::sync::{Mutex, MutexGuard, watch};
 
-use super::rules::{Answer, Push, Pushed, Step, Write, holding, live_peers};
-use super::{Holding, WriteError, WriteRequest, Written};
+use super::rules::{HeadsResponse, Push, PushStatus, WriteStep, PendingWrite, replication_status, live_peers};
+use super::{ReplicationStatus, WriteError, WriteRequest, WriteReceipt};
 use crate::clock::now_ms;
 use crate::documents::Documents;
-use crate::exchange::answer::Refusal;
-use crate::exchange::client::{AskError, Peer};
+use crate::exchange::handlers::HandlerError;
+use crate::exchange::client::{PeerCallError, PeerHandle};
 use crate::leadership::Role;
 use crate::links::Links;
 use crate::repair::{self, RepairError};
@@ -24,26 +24,26 @@ use crate::view::View;
 use crate::vote::TermVote;
 
 /// The delay before a temporarily unavailable peer is queried again.
-const ASK_AGAIN: Duration = Duration::from_millis(100);
+const RETRY_DELAY: Duration = Duration::from_millis(100);
 
 /// Writes documents while this node leads.
 #[derive(Debug)]
 pub(crate) struct Writer {
-    pub(crate) me: NodeId,
+    pub(crate) local_id: NodeId,
     pub(crate) documents: Arc<Documents>,
     pub(crate) links: Arc<Links>,
     pub(crate) view: watch::Receiver<Arc<View>>,
-    pub(crate) push_deadline: Duration,
+    pub(crate) push_timeout: Duration,
     /// For each document, the term in which promises were last collected. The lock also serializes the document's
     /// writes.
-    pub(crate) ready: [Mutex<Option<Term>>; DocumentKind::ALL.len()],
+    pub(crate) prepared_terms: [Mutex<Option<Term>>; DocumentKind::ALL.len()],
     /// For each document, the last revision written by this node and the nodes that acknowledged it.
-    pub(crate) acknowledged: parking_lot::Mutex<BTreeMap<DocumentKind, (Stamp, Vec<NodeId>)>>,
+    pub(crate) acknowledged: parking_lot::Mutex<BTreeMap<DocumentKind, (RevisionId, Vec<NodeId>)>>,
 }
 
 impl Writer {
-    pub(crate) async fn write(&self, request: WriteRequest) -> Result<Written, WriteError> {
-        let [spec, endpoints, overrides, secrets, blocks] = &self.ready;
+    pub(crate) async fn write(&self, request: WriteRequest) -> Result<WriteReceipt, WriteError> {
+        let [spec, endpoints, overrides, secrets, blocks] = &self.prepared_terms;
         let prepared_term = match request.kind {
             DocumentKind::Spec => spec,
             DocumentKind::Endpoints => endpoints,
@@ -52,11 +52,11 @@ impl Writer {
             DocumentKind::Blocks => blocks,
         };
         let mut prepared_term = prepared_term.lock().await;
-        let deadline = tokio::time::Instant::now() + self.push_deadline;
+        let deadline = tokio::time::Instant::now() + self.push_timeout;
         loop {
             let view = self.view();
             match self.write_once(request.clone(), &view, &mut prepared_term).await {
-                Err(WriteError::Overtaken)
+                Err(WriteError::Superseded)
                     if self.is_reelected(view.leadership.term, deadline).await => {}
                 result => return result,
             }
@@ -87,19 +87,19 @@ impl Writer {
         request: WriteRequest,
         view: &Arc<View>,
         prepared_term: &mut Option<Term>,
-    ) -> Result<Written, WriteError> {
-        let (write, mut step) = Write::begin(&self.me, request, view, *prepared_term, now_ms())?;
+    ) -> Result<WriteReceipt, WriteError> {
+        let (write, mut step) = PendingWrite::begin(&self.local_id, request, view, *prepared_term, now_ms())?;
         loop {
             step = match step {
-                Step::AskHeads { peers } => self.hear(&write, &peers).await,
-                Step::Fetch { from } => write.fetched(self.fetch(&from, write.kind()).await),
-                Step::Refuse { error, learned } => {
+                WriteStep::RequestHeads { peers } => self.collect_heads(&write, &peers).await,
+                WriteStep::Fetch { from } => write.on_fetched(self.fetch(&from, write.kind()).await),
+                WriteStep::Reject { error, later_term: learned } => {
                     if let Some(later) = learned {
-                        self.learn(later).await;
+                        self.learn_term(later).await;
                     }
                     return Err(error);
                 }
-                Step::Append => break,
+                WriteStep::Append => break,
             };
         }
         *prepared_term = Some(write.term());
@@ -107,7 +107,7 @@ impl Writer {
         let document = self.append(&write).await?;
         let receipt = self.push(&write, &document).await;
         let (documents, task_receipt) = (Arc::clone(&self.documents), receipt.clone());
-        let commit = offload(move || write.settle_origin(&documents, &task_receipt));
+        let commit = offload(move || write.commit_origin(&documents, &task_receipt));
         if let Some(Err(error)) = commit.await {
             tracing::error!(%error, "failed to persist the fleet identity");
         }
@@ -117,15 +117,15 @@ impl Writer {
     /// Asks the live peers to promise `term` to this node, and returns as soon as a quorum has or cannot.
     pub(crate) async fn confirm_term(&self, term: Term) -> bool {
         let view = self.view();
-        if view.leadership.role != Role::Leader(term) || !view.has_majority() {
+        if view.leadership.role != Role::Leader(term) || !view.has_quorum() {
             return false;
         }
-        let (documents, local_id) = (Arc::clone(&self.documents), self.me.clone());
+        let (documents, local_id) = (Arc::clone(&self.documents), self.local_id.clone());
         let start = move || TermVote::start(&local_id, &view, term, live_peers(&view), &documents);
         let mut vote = match offload(start).await {
             Some(Ok(vote)) => vote,
-            Some(Err(Refusal::LaterTerm(later))) => {
-                self.learn(later).await;
+            Some(Err(HandlerError::LaterTerm(later))) => {
+                self.learn_term(later).await;
                 return false;
             }
             Some(Err(_)) | None => return false,
@@ -139,69 +139,69 @@ impl Writer {
             && let Some((id, response)) = responses.next().await
         {
             vote.record(&id, response.is_ok());
-            if let Err(AskError::LaterTerm(later)) = response
+            if let Err(PeerCallError::LaterTerm(later)) = response
                 && !is_far_above(later, term)
             {
-                self.learn(later).await;
+                self.learn_term(later).await;
             }
         }
         vote.outcome() == Some(true)
     }
 
     /// Waits for the writes in progress, and blocks new writes until the guards are dropped.
-    pub(crate) async fn hold(&self) -> Vec<MutexGuard<'_, Option<Term>>> {
-        join_all(self.ready.iter().map(Mutex::lock)).await
+    pub(crate) async fn block_writes(&self) -> Vec<MutexGuard<'_, Option<Term>>> {
+        join_all(self.prepared_terms.iter().map(Mutex::lock)).await
     }
 
     /// Returns the replication status of a revision, based on acknowledgements to this leader and on the heads of live
     /// members.
-    pub(crate) fn holding(&self, kind: DocumentKind, revision_id: Stamp) -> Holding {
+    pub(crate) fn replication_status(&self, kind: DocumentKind, revision_id: RevisionId) -> ReplicationStatus {
         let view = self.view();
         let mut newest: BTreeSet<NodeId> = view.holders(kind, revision_id).cloned().collect();
-        if self.documents.newest(kind).map(|newest| newest.stamp()) == Some(revision_id) {
-            newest.insert(self.me.clone());
+        if self.documents.newest(kind).map(|newest| newest.revision_id()) == Some(revision_id) {
+            newest.insert(self.local_id.clone());
         }
         let acknowledged = self.acknowledged.lock();
         let acknowledged = acknowledged.get(&kind).filter(|(last, _)| *last == revision_id);
         let nodes = acknowledged.iter().flat_map(|(_, nodes)| nodes);
         let nodes = nodes.filter(|id| view.member(id).is_some()).cloned();
-        holding(&view, &nodes.collect(), &newest)
+        replication_status(&view, &nodes.collect(), &newest)
     }
 
     fn view(&self) -> Arc<View> {
         Arc::clone(&self.view.borrow())
     }
 
-    fn peer(&self, id: &NodeId) -> Option<Peer> {
-        Some(Peer::new(self.links.channel(id)?, self.push_deadline))
+    fn peer(&self, id: &NodeId) -> Option<PeerHandle> {
+        Some(PeerHandle::new(self.links.channel(id)?, self.push_timeout))
     }
 
     /// Requests the heads of `peers`. Retries while the quorum depends on peers that are temporarily unavailable, such
     /// as starting nodes.
-    async fn hear(&self, write: &Write, peers: &[NodeId]) -> Step {
-        let deadline = Instant::now() + self.push_deadline;
+    async fn collect_heads(&self, write: &PendingWrite, peers: &[NodeId]) -> WriteStep {
+        let deadline = Instant::now() + self.push_timeout;
         loop {
-            let responses = self.ask_heads(peers, write.term()).await;
-            let step = write.heard(&self.documents, &responses);
+            let responses = self.request_heads(peers, write.term()).await;
+            let step = write.on_heads(&self.documents, &responses);
             let lacks_quorum = matches!(
                 step,
-                Step::Refuse {
-                    error: WriteError::NoMajority { .. },
+                WriteStep::Reject {
+                    error: WriteError::NoQuorum { .. },
                     ..
                 }
             );
             let mut errors = responses
                 .iter()
                 .filter_map(|(_, response)| response.as_ref().err());
-            let is_transient = errors.any(|error| matches!(error, AskError::Unavailable(_)));
+            let is_transient = errors.any(|error| matches!(error, PeerCallError::Unavailable(_)));
             if !lacks_quorum || !is_transient || Instant::now() >= deadline {
                 return step;
             }
-            tokio::time::sleep(ASK_AGAIN).await;
+            tokio::time::sleep(RETRY_DELAY).await;
         }
     }
 
-    async fn ask_heads(&self, peers: &[NodeId], term: Term) -> Vec<(NodeId, Answer)> {
+    async fn request_heads(&self, peers: &[NodeId], term: Term) -> Vec<(NodeId, HeadsResponse)> {
         let requests = peers.iter().filter_map(|id| {
             let mut peer = self.peer(id)?;
             Some(async move { (id.clone(), peer.heads(term).await) })
@@ -214,14 +214,14 @@ impl Writer {
         repair::fetch_newest(&self.documents, peer, kind).await
     }
 
-    async fn learn(&self, term: Term) {
+    async fn learn_term(&self, term: Term) {
         let documents = Arc::clone(&self.documents);
         if let Some(Err(error)) = offload(move || documents.learn_term(term)).await {
             tracing::error!(%error, "failed to persist a later term");
         }
     }
 
-    async fn append(&self, write: &Arc<Write>) -> Result<Arc<Document>, WriteError> {
+    async fn append(&self, write: &Arc<PendingWrite>) -> Result<Arc<Document>, WriteError> {
         let (documents, write) = (Arc::clone(&self.documents), Arc::clone(write));
         let view = self.view.clone();
         let entropy = rand::random();
@@ -230,11 +230,11 @@ impl Writer {
         appended.await.ok_or(WriteError::Stopping)?
     }
 
-    async fn push(&self, write: &Write, document: &Arc<Document>) -> Written {
+    async fn push(&self, write: &PendingWrite, document: &Arc<Document>) -> WriteReceipt {
         let view = self.view();
-        let ancestry: Arc<[Stamp]> = self
+        let ancestry: Arc<[RevisionId]> = self
             .documents
-            .ancestry(document.kind(), document.stamp())
+            .ancestry(document.kind(), document.revision_id())
             .into();
         let mut pushes: FuturesUnordered<_> = live_peers(&view)
             .into_iter()
@@ -248,36 +248,36 @@ impl Writer {
         let mut stored = Vec::new();
         while let Some((status, id)) = pushes.next().await {
             match status {
-                Pushed::Stored => stored.push(id),
-                Pushed::NotStored {
-                    learned: Some(later),
-                } => self.learn(later).await,
-                Pushed::NotStored { learned: None } | Pushed::Again => {}
+                PushStatus::Stored => stored.push(id),
+                PushStatus::NotStored {
+                    later_term: Some(later),
+                } => self.learn_term(later).await,
+                PushStatus::NotStored { later_term: None } | PushStatus::Retry => {}
             }
         }
-        let receipt = write.pushed(document, &view, stored);
+        let receipt = write.finish(document, &view, stored);
         self.acknowledged.lock().insert(
             document.kind(),
-            (document.stamp(), receipt.stored_by.clone()),
+            (document.revision_id(), receipt.stored_by.clone()),
         );
         receipt
     }
 }
 
 async fn push_to(
-    mut peer: Peer,
+    mut peer: PeerHandle,
     id: &NodeId,
-    leader: (Term, Option<Origin>),
+    leader: (Term, Option<FleetId>),
     document: &Document,
     mut push: Push,
-) -> Pushed {
+) -> PushStatus {
     loop {
         let response = peer.store(leader, document, push.ancestry()).await;
-        match push.answered(&response) {
-            Pushed::Again => {}
+        match push.on_response(&response) {
+            PushStatus::Retry => {}
             status => {
-                if status != Pushed::Stored {
-                    tracing::warn!(node = %id, stamp = %document.stamp(), answer = ?response, "peer did not store the pushed revision");
+                if status != PushStatus::Stored {
+                    tracing::warn!(node = %id, stamp = %document.revision_id(), answer = ?response, "peer did not store the pushed revision");
                 }
                 return status;
             }

@@ -9,7 +9,7 @@ use crate::support::{Fleet, Node, write_spec};
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn three_nodes_agree_on_one_leader_and_store_its_writes() {
-    let fleet = Fleet::of(3).await;
+    let fleet = Fleet::launch(3).await;
     let leader = fleet.agreed_leader().await;
     let receipt = leader.cluster.write(write_spec("one", Expect::Absent));
     let receipt = receipt.await.unwrap();
@@ -17,12 +17,12 @@ async fn three_nodes_agree_on_one_leader_and_store_its_writes() {
     assert_eq!(receipt.stored_by.len(), 3);
     assert_eq!(receipt.header.stamp.digest, Digest::of(b"one"));
     for node in fleet.nodes() {
-        node.until_spec_is("one").await;
+        node.wait_for_spec("one").await;
     }
 
     // A follower's error names the leader, and the follower has a channel to it.
     let follower = fleet.nodes().find(|node| node.id != leader.id).unwrap();
-    let error = follower.refusal().await;
+    let error = follower.write_error().await;
     let WriteError::NotLeader {
         leader: Some((id, address)),
         ..
@@ -36,12 +36,12 @@ async fn three_nodes_agree_on_one_leader_and_store_its_writes() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn failed_precondition_changes_nothing() {
-    let fleet = Fleet::of(1).await;
+    let fleet = Fleet::launch(1).await;
     let leader = fleet.agreed_leader().await;
     let create = async |body| leader.cluster.write(write_spec(body, Expect::Absent)).await;
     let first = create("one").await.unwrap();
     let error = create("two").await.unwrap_err();
-    assert!(matches!(error, WriteError::Unexpected { .. }), "{error}");
+    assert!(matches!(error, WriteError::PreconditionFailed { .. }), "{error}");
     let revision = first.header.stamp.revision;
     let second = leader.write_after(revision, "two").await;
     assert_eq!(second.header.parent, Some(first.header.stamp));
@@ -51,7 +51,7 @@ async fn failed_precondition_changes_nothing() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn restarted_node_fetches_the_whole_history() {
-    let mut fleet = Fleet::of(3).await;
+    let mut fleet = Fleet::launch(3).await;
     let (leader, followers) = fleet.leader_and_others().await;
     let offline = &followers[0];
     fleet.kill(offline).await;
@@ -60,8 +60,8 @@ async fn restarted_node_fetches_the_whole_history() {
     }
     fleet.start(offline).await;
     let node = fleet.node(offline);
-    node.until_spec_is("number 29").await;
-    node.until("the history is backfilled", |node| {
+    node.wait_for_spec("number 29").await;
+    node.wait_until("the history is backfilled", |node| {
         node.cluster.history(DocumentKind::Spec).unwrap().len() == 30
     })
     .await;
@@ -70,13 +70,13 @@ async fn restarted_node_fetches_the_whole_history() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn write_without_quorum_requires_force() {
-    let mut fleet = Fleet::of(3).await;
+    let mut fleet = Fleet::launch(3).await;
     let (leader, followers) = fleet.leader_and_others().await;
     fleet.node(&followers[0]).cluster.shutdown().await;
-    fleet.leave_alone(&leader).await;
+    fleet.kill_all_except(&leader).await;
     let survivor = fleet.node(&leader);
-    let error = survivor.refusal().await;
-    let WriteError::NoMajority {
+    let error = survivor.write_error().await;
+    let WriteError::NoQuorum {
         live: 1,
         known: 3,
         missing,
@@ -88,7 +88,7 @@ async fn write_without_quorum_requires_force() {
     assert_eq!(names, [followers[0].to_string(), followers[1].to_string()]);
     assert_eq!(missing[0].reason, "it has left");
     for absent in missing {
-        let elapsed = absent.unseen_for.unwrap();
+        let elapsed = absent.last_seen_ago.unwrap();
         assert!(elapsed < Duration::from_secs(60), "{absent}");
     }
     let receipt = survivor.cluster.write(forced("forced")).await.unwrap();
@@ -98,32 +98,32 @@ async fn write_without_quorum_requires_force() {
     // The revision stays uncommitted. A returning node that fetches it does not change that while a third node might
     // know another leader's write; only a copy on every node would.
     let newest = survivor.newest(DocumentKind::Spec).unwrap();
-    let revision_id = newest.stamp();
+    let revision_id = newest.revision_id();
     let short_wait = Duration::from_millis(50);
     let status_of = |cluster: &Cluster, max_wait| {
         let cluster = cluster.clone();
-        async move { cluster.holding(DocumentKind::Spec, revision_id, max_wait).await }
+        async move { cluster.replication_status(DocumentKind::Spec, revision_id, max_wait).await }
     };
     let status = status_of(&survivor.cluster, short_wait).await;
     assert_eq!(
-        (status.nodes, status.known, status.is_committed),
+        (status.nodes, status.known_members, status.is_committed),
         (vec![leader.clone()], 3, false)
     );
     fleet.start(&followers[0]).await;
     let survivor = fleet.node(&leader);
-    survivor.until("a second node has fetched the revision", |node| {
+    survivor.wait_until("a second node has fetched the revision", |node| {
         node.view().holders(DocumentKind::Spec, revision_id).count() == 2
     })
     .await;
     let status = status_of(&survivor.cluster, short_wait).await;
     assert_eq!((status.nodes.len(), status.is_committed), (2, false));
     // Rewriting the body commits the new revision, and with it its parent.
-    let confirmed = survivor.cluster.confirm(&newest, "ada", short_wait).await;
-    assert!(confirmed.holding.is_committed, "{confirmed:?}");
+    let confirmed = survivor.cluster.ensure_committed(&newest, "ada", short_wait).await;
+    assert!(confirmed.replication.is_committed, "{confirmed:?}");
     assert_eq!(confirmed.header.parent, Some(revision_id));
     let rewritten = survivor.newest(DocumentKind::Spec).unwrap();
     assert_eq!(rewritten.body(), newest.body());
-    let confirmed = survivor.cluster.confirm(&rewritten, "ada", short_wait).await;
+    let confirmed = survivor.cluster.ensure_committed(&rewritten, "ada", short_wait).await;
     assert_eq!(confirmed.header, *rewritten.header(), "a committed revision is not rewritten");
 }
 
@@ -136,7 +136,7 @@ fn forced(body: &str) -> WriteRequest {
 }
 
 /// Makes `left` and `right` each write while the other is down, and leaves both running.
-async fn write_apart(
+async fn write_divergently(
     fleet: &mut Fleet,
     [left, right]: [&NodeId; 2],
     write: impl Fn(&str) -> WriteRequest,
@@ -146,14 +146,14 @@ async fn write_apart(
     fleet.kill(left).await;
     fleet.start(right).await;
     let other = fleet.node(right);
-    other.until_it_leads().await;
+    other.wait_until_leader().await;
     other.cluster.write(write("right")).await.unwrap();
     fleet.start(left).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn endpoints_need_no_quorum_and_leave_no_conflicts() {
-    let mut fleet = Fleet::of(3).await;
+    let mut fleet = Fleet::launch(3).await;
     let (leader, followers) = fleet.leader_and_others().await;
     let endpoints = |body: &str| WriteRequest {
         kind: DocumentKind::Endpoints,
@@ -161,13 +161,13 @@ async fn endpoints_need_no_quorum_and_leave_no_conflicts() {
     };
     let receipt = fleet.node(&leader).cluster.write(endpoints("all")).await;
     assert!(receipt.unwrap().committed);
-    fleet.leave_alone(&leader).await;
+    fleet.kill_all_except(&leader).await;
     // The other side never sees the first write, and also writes with only one of three nodes.
     let sides = [&leader, &followers[0]];
-    write_apart(&mut fleet, sides, endpoints).await;
+    write_divergently(&mut fleet, sides, endpoints).await;
     for id in sides {
         let node = fleet.node(id);
-        node.until("the later write has won", |node| {
+        node.wait_until("the later write has won", |node| {
             let newest = node.newest(DocumentKind::Endpoints);
             newest.is_some_and(|newest| newest.body() == "right")
         })
@@ -178,29 +178,29 @@ async fn endpoints_need_no_quorum_and_leave_no_conflicts() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn divergent_writes_converge_with_one_conflict() {
-    let mut fleet = Fleet::of(2).await;
+    let mut fleet = Fleet::launch(2).await;
     let (leader, followers) = fleet.leader_and_others().await;
     let other = &followers[0];
     fleet.node(&leader).write("common").await;
-    fleet.node(other).until_spec_is("common").await;
-    fleet.leave_alone(&leader).await;
-    write_apart(&mut fleet, [&leader, other], forced).await;
+    fleet.node(other).wait_for_spec("common").await;
+    fleet.kill_all_except(&leader).await;
+    write_divergently(&mut fleet, [&leader, other], forced).await;
 
     for id in [&leader, other] {
-        fleet.node(id).until_spec_is("right").await;
+        fleet.node(id).wait_for_spec("right").await;
     }
     // The node that never held the losing revision also lists it, and keeps it across a restart while its peer is down.
     for id in [&leader, other] {
-        fleet.node(id).until_conflict_is("left").await;
+        fleet.node(id).wait_for_conflict("left").await;
     }
     fleet.kill(&leader).await;
     fleet.restart(other).await;
-    fleet.node(other).until_conflict_is("left").await;
+    fleet.node(other).wait_for_conflict("left").await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn large_document_replicates_and_oversized_one_is_rejected() {
-    let fleet = Fleet::of(2).await;
+    let fleet = Fleet::launch(2).await;
     let leader = fleet.agreed_leader().await;
     let receipt = leader.write(&"x".repeat(8 * 1024 * 1024)).await;
     assert_eq!(receipt.stored_by.len(), 2);
@@ -214,7 +214,7 @@ async fn large_document_replicates_and_oversized_one_is_rejected() {
 }
 
 /// Returns a spec write with `texts` attached.
-fn write_with(body: &str, texts: &[&str]) -> WriteRequest {
+fn write_with_texts(body: &str, texts: &[&str]) -> WriteRequest {
     let mut request = write_spec(body, Expect::Any);
     for text in texts {
         request.texts.add(*text);
@@ -224,21 +224,21 @@ fn write_with(body: &str, texts: &[&str]) -> WriteRequest {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn attached_files_replicate_with_the_spec() {
-    let mut fleet = Fleet::of(3).await;
+    let mut fleet = Fleet::launch(3).await;
     let (leader, followers) = fleet.leader_and_others().await;
     let (map, page) = ("a b\n".repeat(1 << 18), "x".repeat(1 << 20));
     let offline = &followers[0];
     let leader_cluster = &fleet.node(&leader).cluster;
-    let receipt = leader_cluster.write(write_with("one", &[&map, &page])).await;
+    let receipt = leader_cluster.write(write_with_texts("one", &[&map, &page])).await;
     let receipt = receipt.unwrap();
     assert_eq!(receipt.stored_by.len(), 3, "{receipt:?}");
     let has_texts = |node: &Node, texts: &[&str]| {
         let newest = node.newest(DocumentKind::Spec).unwrap();
         let is_attached = |text: &&str| {
-            let attached = newest.texts().get(Digest::of(text.as_bytes()));
+            let attached = newest.attachments().get(Digest::of(text.as_bytes()));
             attached.is_some_and(|attached| **attached == **text)
         };
-        newest.lacking().is_empty() && texts.iter().all(is_attached)
+        newest.missing_attachments().is_empty() && texts.iter().all(is_attached)
     };
     for node in fleet.nodes() {
         assert!(has_texts(node, &[&map, &page]), "{}", node.id);
@@ -247,14 +247,14 @@ async fn attached_files_replicate_with_the_spec() {
     // A node that was down fetches the files that it lacks.
     fleet.kill(offline).await;
     let leader_cluster = &fleet.node(&leader).cluster;
-    let receipt = leader_cluster.write(write_with("two", &[&map, "new"]));
+    let receipt = leader_cluster.write(write_with_texts("two", &[&map, "new"]));
     receipt.await.unwrap();
     fleet.start(offline).await;
     let restarted = fleet.node(offline);
-    restarted.until_spec_is("two").await;
+    restarted.wait_for_spec("two").await;
     assert!(has_texts(restarted, &[&map, "new"]));
     let first = restarted.cluster.history(DocumentKind::Spec).unwrap();
     let first = first.last().unwrap().stamp.revision;
     let first = restarted.cluster.revision(DocumentKind::Spec, first).unwrap();
-    assert_eq!(first.unwrap().lacking(), [], "the older revision has its files too");
+    assert_eq!(first.unwrap().missing_attachments(), [], "the older revision has its files too");
 }

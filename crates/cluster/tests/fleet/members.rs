@@ -9,7 +9,7 @@ use crate::support::Fleet;
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn killed_leader_is_replaced_and_writes_continue() {
-    let mut fleet = Fleet::of(3).await;
+    let mut fleet = Fleet::launch(3).await;
     let leader = fleet.agreed_leader().await;
     let (old_id, first) = (leader.id.clone(), leader.write("one").await);
     fleet.kill(&old_id).await;
@@ -27,7 +27,7 @@ async fn killed_leader_is_replaced_and_writes_continue() {
     // The old leader returns as a follower and fetches the write that it missed.
     fleet.start(&old_id).await;
     let restarted = fleet.node(&old_id);
-    restarted.until_spec_is("two").await;
+    restarted.wait_for_spec("two").await;
     let agreed = fleet.agreed_leader().await;
     assert_eq!(
         agreed.id, next_id,
@@ -37,14 +37,14 @@ async fn killed_leader_is_replaced_and_writes_continue() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn reports_and_graceful_shutdown_reach_peers() {
-    let fleet = Fleet::of(3).await;
+    let fleet = Fleet::launch(3).await;
     let leader = fleet.agreed_leader().await;
     let observer = fleet.nodes().find(|node| node.id != leader.id).unwrap();
     leader
         .cluster
-        .report(|report| report.zone = Some("b".into()));
+        .update_report(|report| report.zone = Some("b".into()));
     observer
-        .until("the report has arrived", |node| {
+        .wait_until("the report has arrived", |node| {
             let view = node.view();
             let member = view.member(&leader.id).unwrap();
             member.report.zone.as_deref() == Some("b")
@@ -52,13 +52,13 @@ async fn reports_and_graceful_shutdown_reach_peers() {
         .await;
     leader.cluster.shutdown().await;
     observer
-        .until("the shutdown has been announced", |node| {
+        .wait_until("the shutdown has been announced", |node| {
             let liveness = node.view().member(&leader.id).unwrap().liveness.to_string();
             liveness == "dead: it has left"
         })
         .await;
     observer
-        .until("another node is the leader", |node| {
+        .wait_until("another node is the leader", |node| {
             let next = node.view().leadership.leader.clone();
             next.is_some_and(|id| id != leader.id)
         })
@@ -67,18 +67,18 @@ async fn reports_and_graceful_shutdown_reach_peers() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn stopping_leader_rejects_writes_even_if_its_successor_is_late() {
-    let fleet = Fleet::of(3).await;
+    let fleet = Fleet::launch(3).await;
     let (leader, followers) = fleet.leader_and_others().await;
     let leader = fleet.node(&leader);
     leader.write("one").await;
     let mut freeze_guards = Vec::new();
     for follower in &followers {
-        freeze_guards.push(fleet.node(follower).stand_still().await);
+        freeze_guards.push(fleet.node(follower).freeze().await);
     }
     let mut shutdown = std::pin::pin!(leader.cluster.shutdown());
     // The shutdown blocks writes from its first poll.
     assert!(futures_util::poll!(&mut shutdown).is_pending());
-    let ((), error) = tokio::join!(shutdown, leader.refusal());
+    let ((), error) = tokio::join!(shutdown, leader.write_error());
     assert!(
         matches!(error, WriteError::NotLeader { .. }),
         "{error:?}"
@@ -88,14 +88,14 @@ async fn stopping_leader_rejects_writes_even_if_its_successor_is_late() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn ineligible_leader_is_replaced() {
-    let fleet = Fleet::of(3).await;
+    let fleet = Fleet::launch(3).await;
     let leader = fleet.agreed_leader().await;
     let term = leader.view().leadership.term;
     leader
         .cluster
-        .report(|report| report.unfit = Some("no credentials".into()));
+        .update_report(|report| report.unfit = Some("no credentials".into()));
     leader
-        .until("another node is the leader", |node| {
+        .wait_until("another node is the leader", |node| {
             let leadership = node.view().leadership.clone();
             leadership.leader.is_some_and(|id| id != leader.id) && leadership.term > term
         })
@@ -104,10 +104,10 @@ async fn ineligible_leader_is_replaced() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn node_from_another_ca_cannot_join() {
-    let fleet = Fleet::of(1).await;
-    let untrusted = fleet.stranger().await;
+    let fleet = Fleet::launch(1).await;
+    let untrusted = fleet.start_untrusted_node().await;
     untrusted
-        .until("the untrusted node has been rejected", |node| {
+        .wait_until("the untrusted node has been rejected", |node| {
             fleet.nodes().all(|member| {
                 let link = node.link_to(member.address);
                 matches!(link, None | Some(LinkState::Unreachable { .. }))
@@ -122,16 +122,16 @@ async fn node_from_another_ca_cannot_join() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn node_that_lost_its_store_rejoins_with_the_same_id() {
-    let mut fleet = Fleet::of(3).await;
+    let mut fleet = Fleet::launch(3).await;
     let leader = fleet.agreed_leader().await;
     let wiped = leader.id.clone();
     leader.write("one").await;
     fleet.kill(&wiped).await;
     fleet.wipe(&wiped);
     fleet.start(&wiped).await;
-    fleet.node(&wiped).until_spec_is("one").await;
+    fleet.node(&wiped).wait_for_spec("one").await;
     for node in fleet.nodes() {
-        node.until("all nodes are live", |node| node.view().live_count() == 3)
+        node.wait_until("all nodes are live", |node| node.view().live_count() == 3)
             .await;
     }
     let leader = fleet.agreed_leader().await;
@@ -142,14 +142,14 @@ async fn node_that_lost_its_store_rejoins_with_the_same_id() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn new_node_rejects_writes_until_it_reaches_most_seeds() {
-    let mut fleet = Fleet::planned(3).await;
+    let mut fleet = Fleet::stopped(3).await;
     let ids = fleet.ids();
     fleet.start(&ids[0]).await;
     let first = fleet.node(&ids[0]);
-    first.until_it_leads().await;
-    let error = first.refusal().await;
+    first.wait_until_leader().await;
+    let error = first.write_error().await;
     let message = error.to_string();
-    let WriteError::NoMajority {
+    let WriteError::NoQuorum {
         live: 1,
         known: 3,
         missing,
@@ -163,12 +163,12 @@ async fn new_node_rejects_writes_until_it_reaches_most_seeds() {
     // A restart does not make the node established.
     fleet.restart(&ids[0]).await;
     let first = fleet.node(&ids[0]);
-    first.until_it_leads().await;
-    assert!(!first.view().has_majority());
+    first.wait_until_leader().await;
+    assert!(!first.view().has_quorum());
 
     fleet.start(&ids[1]).await;
     for node in fleet.nodes() {
-        node.until("two of three nodes are live", |node| node.view().has_majority())
+        node.wait_until("two of three nodes are live", |node| node.view().has_quorum())
             .await;
     }
     let receipt = fleet.agreed_leader().await.write("one").await;
@@ -178,7 +178,7 @@ async fn new_node_rejects_writes_until_it_reaches_most_seeds() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn restarted_minority_has_no_quorum() {
-    let mut fleet = Fleet::of(3).await;
+    let mut fleet = Fleet::launch(3).await;
     fleet.agreed_leader().await;
     let ids = fleet.ids();
     for id in &ids {
@@ -186,12 +186,12 @@ async fn restarted_minority_has_no_quorum() {
     }
     fleet.start(&ids[2]).await;
     let alone = fleet.node(&ids[2]);
-    alone.until_it_leads().await;
+    alone.wait_until_leader().await;
     assert_eq!(alone.view().members.len(), 3);
-    let error = alone.refusal().await;
+    let error = alone.write_error().await;
     let lacks_quorum = matches!(
         error,
-        WriteError::NoMajority {
+        WriteError::NoQuorum {
             live: 1,
             known: 3,
             ..
@@ -202,7 +202,7 @@ async fn restarted_minority_has_no_quorum() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn each_restart_supersedes_the_previous_generation() {
-    let mut fleet = Fleet::of(2).await;
+    let mut fleet = Fleet::launch(2).await;
     fleet.agreed_leader().await;
     let ids = fleet.ids();
     let mut last = fleet.node(&ids[1]).generation();
@@ -213,7 +213,7 @@ async fn each_restart_supersedes_the_previous_generation() {
         last = next;
         let observer = fleet.node(&ids[0]);
         observer
-            .until("the new generation is live", |node| {
+            .wait_until("the new generation is live", |node| {
                 let view = node.view();
                 let member = view.member(&ids[1]).unwrap();
                 member.report.generation == next && member.liveness.is_live()
@@ -226,12 +226,12 @@ async fn each_restart_supersedes_the_previous_generation() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn busy_healthy_fleet_rejects_no_gossip() {
-    let fleet = Fleet::of(4).await;
+    let fleet = Fleet::launch(4).await;
     let leader = fleet.agreed_leader().await;
     for number in 0..150 {
         for node in fleet.nodes() {
             node.cluster
-                .report(|report| report.zone = Some(format!("z{number}")));
+                .update_report(|report| report.zone = Some(format!("z{number}")));
         }
         if number % 10 == 0 {
             let receipt = leader.write(&number.to_string()).await;
@@ -240,12 +240,12 @@ async fn busy_healthy_fleet_rejects_no_gossip() {
         tokio::time::sleep(Duration::from_millis(3)).await;
     }
     for node in fleet.nodes() {
-        node.until("the final reports have arrived", |node| {
+        node.wait_until("the final reports have arrived", |node| {
             let view = node.view();
             let mut zones = view.members.iter().map(|member| &member.report.zone);
             zones.all(|zone| zone.as_deref() == Some("z149"))
         })
         .await;
-        assert_eq!(node.cluster.refused_frames(), 0, "{}", node.id);
+        assert_eq!(node.cluster.rejected_frames(), 0, "{}", node.id);
     }
 }

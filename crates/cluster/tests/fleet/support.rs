@@ -7,16 +7,16 @@ use std::time::Duration;
 
 use hafleet_cluster::{
     Cluster, ClusterConfig, Expect, LinkState, PeerServer, Role, Store, Timing, View, WriteError,
-    WriteRequest, Written,
+    WriteRequest, WriteReceipt,
 };
-use hafleet_identity::{Authority, Credentials, IdentityFiles, Incoming, IssueRequest};
-use hafleet_model::{Document, DocumentKind, FleetName, NodeId, Revision, Texts};
+use hafleet_identity::{RootCa, Credentials, IdentityFiles, Incoming, IssueRequest};
+use hafleet_model::{Document, DocumentKind, FleetName, NodeId, Revision, Attachments};
 use tempfile::TempDir;
 use tokio::net::TcpListener;
 use tokio::runtime::{Builder, Runtime};
 
 /// The timeout for every wait.
-const DEADLINE: Duration = Duration::from_secs(30);
+const WAIT_TIMEOUT: Duration = Duration::from_secs(30);
 
 pub(crate) fn write_spec(body: &str, expect: Expect) -> WriteRequest {
     WriteRequest {
@@ -26,7 +26,7 @@ pub(crate) fn write_spec(body: &str, expect: Expect) -> WriteRequest {
         author: "ada (admin)".into(),
         comment: "test".into(),
         force: false,
-        texts: Texts::default(),
+        texts: Attachments::default(),
     }
 }
 
@@ -44,7 +44,7 @@ impl Node {
     }
 
     pub(crate) fn generation(&self) -> u64 {
-        self.view().own().unwrap().report.generation
+        self.view().local_member().unwrap().report.generation
     }
 
     pub(crate) fn link_to(&self, address: SocketAddr) -> Option<LinkState> {
@@ -56,8 +56,8 @@ impl Node {
         member.and_then(|member| member.link.clone())
     }
 
-    pub(crate) async fn until(&self, description: &str, condition: impl Fn(&Self) -> bool) {
-        let wait = tokio::time::timeout(DEADLINE, async {
+    pub(crate) async fn wait_until(&self, description: &str, condition: impl Fn(&Self) -> bool) {
+        let wait = tokio::time::timeout(WAIT_TIMEOUT, async {
             let mut view = self.cluster.view();
             while !condition(self) {
                 // A document change does not update the view immediately, so the condition is also polled.
@@ -73,7 +73,7 @@ impl Node {
     }
 
     /// Freezes the node with its connections open, until the returned sender is dropped.
-    pub(crate) async fn stand_still(&self) -> std::sync::mpsc::Sender<()> {
+    pub(crate) async fn freeze(&self) -> std::sync::mpsc::Sender<()> {
         let (resume_sender, resume_receiver) = std::sync::mpsc::channel();
         let (frozen_sender, frozen_receiver) = tokio::sync::oneshot::channel();
         // The runtime has one worker thread, so blocking it stops every task.
@@ -86,19 +86,19 @@ impl Node {
     }
 
     /// Writes a spec unconditionally.
-    pub(crate) async fn write(&self, body: &str) -> Written {
+    pub(crate) async fn write(&self, body: &str) -> WriteReceipt {
         let result = self.cluster.write(write_spec(body, Expect::Any)).await;
         result.unwrap()
     }
 
     /// Writes a spec on the condition that the newest revision is `revision`.
-    pub(crate) async fn write_after(&self, revision: Revision, body: &str) -> Written {
+    pub(crate) async fn write_after(&self, revision: Revision, body: &str) -> WriteReceipt {
         let expect = Expect::Revision(revision);
         self.cluster.write(write_spec(body, expect)).await.unwrap()
     }
 
     /// Attempts a spec write that must fail, and returns the error.
-    pub(crate) async fn refusal(&self) -> WriteError {
+    pub(crate) async fn write_error(&self) -> WriteError {
         let result = self.cluster.write(write_spec("x", Expect::Any)).await;
         result.unwrap_err()
     }
@@ -107,26 +107,26 @@ impl Node {
         self.cluster.document(kind).borrow().clone()
     }
 
-    pub(crate) async fn until_it_leads(&self) {
-        self.until("the node is the leader", |node| node.view().leadership.is_leader())
+    pub(crate) async fn wait_until_leader(&self) {
+        self.wait_until("the node is the leader", |node| node.view().leadership.is_leader())
             .await;
     }
 
-    pub(crate) async fn until_conflict_is(&self, body: &str) {
-        self.until("the conflict is listed and stored", |node| {
+    pub(crate) async fn wait_for_conflict(&self, body: &str) {
+        self.wait_until("the conflict is listed and stored", |node| {
             let conflicts = node.cluster.conflicts(DocumentKind::Spec);
             let [conflict] = conflicts.as_ref() else {
                 return false;
             };
             let revision_id = conflict.header.stamp;
-            let document = node.cluster.stamped(DocumentKind::Spec, revision_id).unwrap();
+            let document = node.cluster.revision_by_id(DocumentKind::Spec, revision_id).unwrap();
             document.unwrap().body() == body
         })
         .await;
     }
 
-    pub(crate) async fn until_spec_is(&self, body: &str) {
-        self.until("the spec has arrived", |node| {
+    pub(crate) async fn wait_for_spec(&self, body: &str) {
+        self.wait_until("the spec has arrived", |node| {
             let newest = node.newest(DocumentKind::Spec);
             newest.is_some_and(|spec| spec.body() == body)
         })
@@ -143,7 +143,7 @@ impl Drop for Node {
 }
 
 /// The state that survives a node's restart.
-struct Home {
+struct Machine {
     directory: TempDir,
     address: SocketAddr,
     credentials: Arc<Credentials>,
@@ -151,17 +151,17 @@ struct Home {
 
 /// A set of nodes, each of which may be running or stopped.
 pub(crate) struct Fleet {
-    authority: Authority,
-    homes: BTreeMap<NodeId, Home>,
+    ca: RootCa,
+    machines: BTreeMap<NodeId, Machine>,
     running: BTreeMap<NodeId, Node>,
     timing: Timing,
 }
 
 impl Fleet {
     /// Starts `count` nodes that use each other as seeds, with timing ten times as fast as in production.
-    pub(crate) async fn of(count: usize) -> Self {
+    pub(crate) async fn launch(count: usize) -> Self {
         let timing = Timing {
-            settle_refused: Duration::from_millis(300),
+            fast_election_delay: Duration::from_millis(300),
             ..Timing::from_interval(Duration::from_millis(100))
         };
         let (mut fleet, listeners) = Self::prepare(count, timing).await;
@@ -172,16 +172,16 @@ impl Fleet {
     }
 
     /// Prepares `count` nodes that use each other as seeds, without starting them.
-    pub(crate) async fn planned(count: usize) -> Self {
+    pub(crate) async fn stopped(count: usize) -> Self {
         let timing = Timing::from_interval(Duration::from_millis(100));
         Self::prepare(count, timing).await.0
     }
 
     async fn prepare(count: usize, timing: Timing) -> (Self, Vec<(NodeId, TcpListener)>) {
-        let ca = Authority::create(FleetName::new("test").unwrap()).unwrap();
+        let ca = RootCa::create(FleetName::new("test").unwrap()).unwrap();
         let mut fleet = Self {
-            authority: ca,
-            homes: BTreeMap::new(),
+            ca,
+            machines: BTreeMap::new(),
             running: BTreeMap::new(),
             timing,
         };
@@ -189,14 +189,14 @@ impl Fleet {
         for number in 1..=count {
             let id = NodeId::new(format!("lb{number}")).unwrap();
             let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
-            let machine = fleet.home(&fleet.authority, &id, listener.local_addr().unwrap());
-            fleet.homes.insert(id.clone(), machine);
+            let machine = fleet.create_machine(&fleet.ca, &id, listener.local_addr().unwrap());
+            fleet.machines.insert(id.clone(), machine);
             listeners.push((id, listener));
         }
         (fleet, listeners)
     }
 
-    fn home(&self, ca: &Authority, id: &NodeId, address: SocketAddr) -> Home {
+    fn create_machine(&self, ca: &RootCa, id: &NodeId, address: SocketAddr) -> Machine {
         let issued = ca
             .issue(&IssueRequest::node(id.clone(), vec![address.ip()]))
             .unwrap();
@@ -208,7 +208,7 @@ impl Fleet {
         .map(str::as_bytes);
         let files = IdentityFiles::from_directory("test".as_ref());
         let credentials = Credentials::from_pem(pem, &files, std::time::SystemTime::now()).unwrap();
-        Home {
+        Machine {
             directory: tempfile::tempdir().unwrap(),
             address,
             credentials: Arc::new(credentials),
@@ -216,9 +216,9 @@ impl Fleet {
     }
 
     async fn start_on(&mut self, id: &NodeId, listener: TcpListener) {
-        let machine = self.homes.get(id).unwrap();
+        let machine = self.machines.get(id).unwrap();
         let seeds = self
-            .homes
+            .machines
             .values()
             .map(|machine| machine.address.to_string())
             .collect();
@@ -228,8 +228,8 @@ impl Fleet {
 
     /// Starts a stopped node at its assigned address.
     pub(crate) async fn start(&mut self, id: &NodeId) {
-        let address = self.homes.get(id).unwrap().address;
-        let listener = bind_again(address).await;
+        let address = self.machines.get(id).unwrap().address;
+        let listener = rebind(address).await;
         self.start_on(id, listener).await;
     }
 
@@ -243,8 +243,8 @@ impl Fleet {
         let node = self.running.remove(id).unwrap();
         drop(node);
         // The store can be reopened once the node's last task has exited.
-        let path = self.homes[id].directory.path().join("state.redb");
-        let closed = tokio::time::timeout(DEADLINE, async {
+        let path = self.machines[id].directory.path().join("state.redb");
+        let closed = tokio::time::timeout(WAIT_TIMEOUT, async {
             while Store::open(&path).is_err() {
                 tokio::time::sleep(Duration::from_millis(5)).await;
             }
@@ -254,7 +254,7 @@ impl Fleet {
 
     /// Deletes the store of a stopped node.
     pub(crate) fn wipe(&mut self, id: &NodeId) {
-        self.homes.get_mut(id).unwrap().directory = tempfile::tempdir().unwrap();
+        self.machines.get_mut(id).unwrap().directory = tempfile::tempdir().unwrap();
     }
 
     /// Returns the agreed leader and the other running nodes.
@@ -265,7 +265,7 @@ impl Fleet {
     }
 
     /// Kills all nodes except `survivor`, and waits until it has detected that.
-    pub(crate) async fn leave_alone(&mut self, survivor: &NodeId) {
+    pub(crate) async fn kill_all_except(&mut self, survivor: &NodeId) {
         for id in self.ids() {
             if id != *survivor && self.running.contains_key(&id) {
                 self.kill(&id).await;
@@ -273,12 +273,12 @@ impl Fleet {
         }
         let is_alone = |node: &Node| node.view().live_count() == 1;
         let survivor = self.node(survivor);
-        survivor.until("the other nodes are reported dead", is_alone).await;
+        survivor.wait_until("the other nodes are reported dead", is_alone).await;
     }
 
     /// Returns the IDs of all nodes, including stopped ones.
     pub(crate) fn ids(&self) -> Vec<NodeId> {
-        self.homes.keys().cloned().collect()
+        self.machines.keys().cloned().collect()
     }
 
     pub(crate) fn nodes(&self) -> impl Iterator<Item = &Node> {
@@ -291,7 +291,7 @@ impl Fleet {
 
     /// Waits until all running nodes, including the leader itself, agree on the leader.
     pub(crate) async fn agreed_leader(&self) -> &Node {
-        let agreed = tokio::time::timeout(DEADLINE, async {
+        let agreed = tokio::time::timeout(WAIT_TIMEOUT, async {
             loop {
                 if let Some(leader) = self.leader() {
                     return leader;
@@ -319,13 +319,13 @@ impl Fleet {
     }
 
     /// Starts a node with the same fleet name and seeds, but with a certificate from another CA.
-    pub(crate) async fn stranger(&self) -> Node {
-        let other_ca = Authority::create(FleetName::new("test").unwrap()).unwrap();
+    pub(crate) async fn start_untrusted_node(&self) -> Node {
+        let other_ca = RootCa::create(FleetName::new("test").unwrap()).unwrap();
         let id = NodeId::new("stranger").unwrap();
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
-        let machine = self.home(&other_ca, &id, listener.local_addr().unwrap());
+        let machine = self.create_machine(&other_ca, &id, listener.local_addr().unwrap());
         let seeds = self
-            .homes
+            .machines
             .values()
             .map(|machine| machine.address.to_string())
             .collect();
@@ -333,8 +333,8 @@ impl Fleet {
     }
 }
 
-async fn bind_again(address: SocketAddr) -> TcpListener {
-    let bound = tokio::time::timeout(DEADLINE, async {
+async fn rebind(address: SocketAddr) -> TcpListener {
+    let bound = tokio::time::timeout(WAIT_TIMEOUT, async {
         loop {
             match TcpListener::bind(address).await {
                 Ok(listener) => return listener,
@@ -347,7 +347,7 @@ async fn bind_again(address: SocketAddr) -> TcpListener {
 
 async fn start_node(
     id: &NodeId,
-    machine: &Home,
+    machine: &Machine,
     seeds: Vec<String>,
     listener: TcpListener,
     timing: Timing,

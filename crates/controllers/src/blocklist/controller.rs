@@ -6,16 +6,16 @@ use std::sync::Arc;
 use hafleet_dataplane::ListsCache;
 use hafleet_haproxy::{BlockError, Blocker, ProcessId};
 use hafleet_model::{Document, DocumentKind, Revision, with_causes};
-use hafleet_state::{Activation, BlocksCache, Fleet, Outcome, Pace, Reconcile, wait_until};
+use hafleet_state::{Activation, BlocksCache, Fleet, Outcome, Schedule, Reconcile, wait_until};
 use tokio::sync::watch;
 use tokio::time::Instant;
 
 /// The interval at which external changes to HAProxy's map are reverted.
-pub const PACE: Pace = Pace::every_ms(10_000).backoff_ms(200, 10_000);
+pub const SCHEDULE: Schedule = Schedule::every_ms(10_000).backoff_ms(200, 10_000);
 
 /// The state of the blocklist in the local HAProxy.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub struct Standing {
+pub struct BlocklistStatus {
     /// The last revision that was applied.
     pub applied: Option<Revision>,
     /// The reason why the newest revision is not applied.
@@ -24,13 +24,13 @@ pub struct Standing {
 
 /// The blocklist on this node, shared by its controller, RPC handlers and metrics.
 #[derive(Clone)]
-pub struct Blocklist {
+pub struct BlocklistHandle {
     pub fleet: Fleet,
     /// The source of the guard against lockouts.
     pub lists: ListsCache,
     /// `None` on a witness.
     pub blocker: Option<Blocker>,
-    pub standing: watch::Sender<Standing>,
+    pub status: watch::Sender<BlocklistStatus>,
 }
 
 /// The control loop that applies the blocklist to the local HAProxy.
@@ -38,21 +38,21 @@ pub struct BlocklistController {
     cache: BlocksCache,
     blocker: Blocker,
     document: watch::Receiver<Option<Arc<Document>>>,
-    standing: watch::Sender<Standing>,
+    status: watch::Sender<BlocklistStatus>,
     served_by: Option<ProcessId>,
-    due: Option<Instant>,
+    next_expiry: Option<Instant>,
 }
 
 impl BlocklistController {
     /// Creates the controller, unless this node has no HAProxy.
-    pub fn new(blocklist: &Blocklist) -> Option<Self> {
+    pub fn new(blocklist: &BlocklistHandle) -> Option<Self> {
         Some(Self {
             document: blocklist.fleet.cluster.document(DocumentKind::Blocks),
             cache: blocklist.fleet.blocks.clone(),
             blocker: blocklist.blocker.clone()?,
-            standing: blocklist.standing.clone(),
+            status: blocklist.status.clone(),
             served_by: None,
-            due: None,
+            next_expiry: None,
         })
     }
 }
@@ -63,8 +63,8 @@ impl Reconcile for BlocklistController {
     async fn changed(&mut self) {
         tokio::select! {
             Ok(()) = self.document.changed() => {}
-            () = self.blocker.replaced(self.served_by) => {}
-            () = wait_until(self.due) => {}
+            () = self.blocker.wait_for_new_process(self.served_by) => {}
+            () = wait_until(self.next_expiry) => {}
         }
     }
 
@@ -72,12 +72,12 @@ impl Reconcile for BlocklistController {
         self.document.mark_unchanged();
         self.served_by = self.blocker.process();
         let stored = self.cache.newest();
-        let active = stored.holding();
+        let active = stored.unexpired();
         let next_expiry_ms = active.next_expiry();
-        self.due = next_expiry_ms.and_then(|ms| stored.clock.moment(ms));
-        let result = self.blocker.block(&active.names()).await;
+        self.next_expiry = next_expiry_ms.and_then(|ms| stored.clock.instant_at(ms));
+        let result = self.blocker.block(&active.cidrs()).await;
         let problem = result.as_ref().err().map(|error| with_causes(error));
-        self.standing.send_modify(|status| {
+        self.status.send_modify(|status| {
             if problem.is_none() {
                 status.applied = stored.revision;
             }
@@ -85,11 +85,11 @@ impl Reconcile for BlocklistController {
         });
         if !active.networks.is_empty() {
             // Collect the rejection counters now, because they are lost when the HAProxy process exits.
-            self.blocker.refused().await;
+            self.blocker.counts().await;
         }
         match (result, problem) {
-            (Err(BlockError::NotAsked), _) => {
-                Outcome::Inert("the HAProxy configuration has no rule that rejects blocked clients")
+            (Err(BlockError::NoBlockRule), _) => {
+                Outcome::Idle("the HAProxy configuration has no rule that rejects blocked clients")
             }
             (_, Some(problem)) => Outcome::Failed(problem),
             (_, None) => Outcome::Done,

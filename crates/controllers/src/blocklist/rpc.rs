@@ -7,35 +7,35 @@ use std::net::IpAddr;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use futures_util::future::join_all;
-use hafleet_api::call::{Answer, Intent, caller, optional, received, required};
+use hafleet_api::call::{RpcResult, WriteIntent, caller, optional, received, required};
 use hafleet_api::convert::timestamp;
-use hafleet_api::gate::Note;
-use hafleet_api::overrides::lasting;
+use hafleet_api::gate::AuditContext;
+use hafleet_api::overrides::parse_duration;
 use hafleet_api::{Failure, v1};
 use hafleet_cluster::MAX_COMMENT_LEN;
 use hafleet_kit::abridged;
 use hafleet_model::blocks::MAX_BLOCKS;
 use hafleet_model::overrides::Provenance;
 use hafleet_model::spec::{Network, parse_networks};
-use hafleet_model::{Blocks, BodyError, Document, DocumentKind, Revision, with_causes};
-use hafleet_state::{Author, Draft, Peer, Written, now_ms};
+use hafleet_model::{Blocklist, BodyError, Document, DocumentKind, Revision, with_causes};
+use hafleet_state::{Author, Draft, Peer, WriteResult, now_ms};
 use tonic::{Request, Response};
 
-use super::controller::Blocklist;
+use super::controller::BlocklistHandle;
 
 /// How long a response waits for a node to apply a revision of the blocklist.
-const EFFECT: Duration = Duration::from_secs(2);
+const APPLY_TIMEOUT: Duration = Duration::from_secs(2);
 
 pub async fn block(
-    blocklist: &Blocklist,
+    blocklist: &BlocklistHandle,
     request: Request<v1::BlockNetworksRequest>,
-) -> Answer<v1::WriteBlocksResponse> {
+) -> RpcResult<v1::WriteBlocksResponse> {
     let remote_ip = caller(&request)?.remote.ip();
     let (note, author, request) = received(request)?;
-    note.about(request.networks.join(" "));
-    let networks = networks(&request.networks)?;
+    note.set_subject(request.networks.join(" "));
+    let networks = parse_client_networks(&request.networks)?;
     check_size(&networks, &request.comment)?;
-    let ttl = lasting(request.lasting)?;
+    let ttl = parse_duration(request.lasting)?;
     let reported_ip: Option<IpAddr> = optional("caller_address", &request.caller_address)?;
     if !request.force {
         let guard = blocklist.lists.guard();
@@ -46,7 +46,7 @@ pub async fn block(
             }
         }
     }
-    let intent = Intent::new(author, request.comment, request.force_without_majority);
+    let intent = WriteIntent::new(author, request.comment, request.force_without_majority);
     let summary = format!("block {}", abridged(&networks, 1));
     blocklist
         .change_blocks(&intent, &summary, &note, |blocked, now_ms| {
@@ -67,13 +67,13 @@ pub async fn block(
 }
 
 pub async fn unblock(
-    blocklist: &Blocklist,
+    blocklist: &BlocklistHandle,
     request: Request<v1::UnblockNetworksRequest>,
-) -> Answer<v1::WriteBlocksResponse> {
+) -> RpcResult<v1::WriteBlocksResponse> {
     let (note, author, request) = received(request)?;
-    note.about(request.networks.join(" "));
-    let networks = networks(&request.networks)?;
-    let intent = Intent::new(author, request.comment, request.force_without_majority);
+    note.set_subject(request.networks.join(" "));
+    let networks = parse_client_networks(&request.networks)?;
+    let intent = WriteIntent::new(author, request.comment, request.force_without_majority);
     let summary = format!("unblock {}", abridged(&networks, 1));
     blocklist.change_blocks(&intent, &summary, &note, |blocked, _| {
         let before = blocked.len();
@@ -98,16 +98,16 @@ pub async fn unblock(
 }
 
 pub async fn list(
-    blocklist: &Blocklist,
+    blocklist: &BlocklistHandle,
     request: Request<v1::ListBlocksRequest>,
-) -> Answer<v1::ListBlocksResponse> {
+) -> RpcResult<v1::ListBlocksResponse> {
     let request = request.into_inner();
     let revision: Option<Revision> = optional("revision", &request.revision)?;
-    let local = blocklist.own_blocks(revision).await;
+    let local = blocklist.local_blocks(revision).await;
     if request.this_node_only {
         return Ok(Response::new(local));
     }
-    let (nodes, rejected) = blocklist.blocks_elsewhere(&request.revision).await;
+    let (nodes, rejected) = blocklist.query_peers(&request.revision).await;
     let mut list = local;
     list.nodes.extend(nodes);
     list.nodes.sort_by(|a, b| a.node_id.cmp(&b.node_id));
@@ -118,7 +118,7 @@ pub async fn list(
 }
 
 /// Parses CIDRs. A single IPv6 address is widened to the prefix within which its client can choose any other address.
-fn networks(texts: &[String]) -> Result<Vec<Network>, Failure> {
+fn parse_client_networks(texts: &[String]) -> Result<Vec<Network>, Failure> {
     if texts.is_empty() {
         required::<Network>("networks", "")?;
     }
@@ -126,7 +126,7 @@ fn networks(texts: &[String]) -> Result<Vec<Network>, Failure> {
     for text in texts {
         let parsed = parse_networks(text)
             .map_err(|error| Failure::invalid("networks", error.to_string()))?;
-        networks.extend(parsed.into_iter().map(Network::of_client));
+        networks.extend(parsed.into_iter().map(Network::widen_to_client));
     }
     Ok(networks)
 }
@@ -144,27 +144,27 @@ fn check_size(networks: &[Network], comment: &str) -> Result<(), Failure> {
     }
     match networks.iter().collect::<BTreeSet<_>>().len() {
         0..=MAX_BLOCKS => Ok(()),
-        found => Err(too_many(&BodyError::TooMany {
+        found => Err(too_many_blocks(&BodyError::TooMany {
             kind: DocumentKind::Blocks,
             found,
-            most: MAX_BLOCKS,
+            limit: MAX_BLOCKS,
         })),
     }
 }
 
-impl Blocklist {
+impl BlocklistHandle {
     /// Applies `change` to the active blocks, writes the result as the leader, and waits briefly for the nodes to apply
     /// it.
     ///
     /// `change` receives the blocks and the current time by this node's clock, and returns whether it modified them.
     async fn change_blocks(
         &self,
-        intent: &Intent,
+        intent: &WriteIntent,
         summary: &str,
-        note: &Note,
+        note: &AuditContext,
         change: impl Fn(&mut BTreeMap<Network, Provenance>, i64) -> Result<bool, Failure>,
-    ) -> Answer<v1::WriteBlocksResponse> {
-        self.fleet.expect_leader()?;
+    ) -> RpcResult<v1::WriteBlocksResponse> {
+        self.fleet.require_leader()?;
         let cache = &self.fleet.blocks;
         let comment = match intent.comment.as_str() {
             "" => summary.to_owned(),
@@ -173,39 +173,39 @@ impl Blocklist {
         let draft = |current: Option<&Document>| -> Result<Option<Draft>, Failure> {
             if let Some(current) = current {
                 // A document that a newer release wrote must not be overwritten.
-                let parsed = Blocks::parse(current.body());
+                let parsed = Blocklist::parse(current.body());
                 parsed.map_err(|error| Failure::Internal(with_causes(&error)))?;
             }
             // This node leads, so its clock is the leader's.
-            cache.set_clock(now_ms());
+            cache.sync_clock(now_ms());
             let stored = cache.newest();
             let ahead_ms = now_ms().saturating_sub(stored.clock.now_ms());
-            let mut blocks = stored.holding().by_clock_ahead(ahead_ms);
+            let mut blocks = stored.unexpired().with_clock_offset(ahead_ms);
             if !change(&mut blocks.networks, now_ms())? {
                 return Ok(None);
             }
-            blocks.check_count().map_err(|error| too_many(&error))?;
+            blocks.check_count().map_err(|error| too_many_blocks(&error))?;
             Ok(Some(Draft::new(blocks.body(), comment.clone())))
         };
         let (lock, mut latest) = (cache.lock().await, None);
-        let written = cache.update(Author::of(intent), |current| {
+        let written = cache.update(Author::from_intent(intent), |current| {
             latest = current;
             ready(draft(latest.as_deref()))
         });
         let written = written.await?;
         drop(lock);
         match written {
-            Some(written) => Ok(self.with_effect(Written::from(written).answer(note)).await),
-            None => self.unchanged_blocks(latest.as_deref(), intent, note).await,
+            Some(written) => Ok(self.with_node_statuses(WriteResult::from(written).into_response(note)).await),
+            None => self.unchanged_response(latest.as_deref(), intent, note).await,
         }
     }
 
-    async fn unchanged_blocks(
+    async fn unchanged_response(
         &self,
         current: Option<&Document>,
-        intent: &Intent,
-        note: &Note,
-    ) -> Answer<v1::WriteBlocksResponse> {
+        intent: &WriteIntent,
+        note: &AuditContext,
+    ) -> RpcResult<v1::WriteBlocksResponse> {
         let Some(current) = current else {
             let known_nodes = self.fleet.view().known_count();
             return Ok(Response::new(v1::WriteBlocksResponse {
@@ -215,20 +215,20 @@ impl Blocklist {
                 ..v1::WriteBlocksResponse::default()
             }));
         };
-        let written = Written::as_it_is(&self.fleet.cluster, current, &intent.author);
-        let response = written.await.answer(note);
-        Ok(self.with_effect(response).await)
+        let written = WriteResult::confirm_existing(&self.fleet.cluster, current, &intent.author);
+        let response = written.await.into_response(note);
+        Ok(self.with_node_statuses(response).await)
     }
 
     /// Adds each node's status for the written revision to `response`.
-    async fn with_effect(
+    async fn with_node_statuses(
         &self,
         mut response: Response<v1::WriteBlocksResponse>,
     ) -> Response<v1::WriteBlocksResponse> {
         let written = response.get_mut();
         let revision = written.revision.clone().unwrap_or_default().revision;
-        let local = self.own_blocks(revision.parse().ok());
-        let (local, (others, _)) = tokio::join!(local, self.blocks_elsewhere(&revision));
+        let local = self.local_blocks(revision.parse().ok());
+        let (local, (others, _)) = tokio::join!(local, self.query_peers(&revision));
         written.nodes = local.nodes;
         written.nodes.extend(others);
         written.nodes.sort_by(|a, b| a.node_id.cmp(&b.node_id));
@@ -237,25 +237,25 @@ impl Blocklist {
 
     /// Returns this node's blocklist once HAProxy has applied `revision`, applying has failed, or [`APPLY_TIMEOUT`] has
     /// elapsed.
-    async fn own_blocks(&self, revision: Option<Revision>) -> v1::ListBlocksResponse {
-        let mut status = self.standing.subscribe();
+    async fn local_blocks(&self, revision: Option<Revision>) -> v1::ListBlocksResponse {
+        let mut status = self.status.subscribe();
         let settled = status
             .wait_for(|status| status.applied >= revision || status.problem.is_some());
         if let Some(blocker) = &self.blocker {
             // After a timeout, the response shows the older revision.
-            let _ = tokio::time::timeout(EFFECT, settled).await;
-            let (rejected, since) = blocker.refused().await;
-            return self.told_blocks(&rejected, Some(since));
+            let _ = tokio::time::timeout(APPLY_TIMEOUT, settled).await;
+            let (rejected, since) = blocker.counts().await;
+            return self.list_response(&rejected, Some(since));
         }
-        self.told_blocks(&BTreeMap::new(), None)
+        self.list_response(&BTreeMap::new(), None)
     }
 
-    fn told_blocks(
+    fn list_response(
         &self,
         rejected: &BTreeMap<Network, u64>,
         since: Option<SystemTime>,
     ) -> v1::ListBlocksResponse {
-        let blocks = self.fleet.blocks.holding();
+        let blocks = self.fleet.blocks.unexpired();
         let networks = blocks
             .networks
             .into_iter()
@@ -264,7 +264,7 @@ impl Blocklist {
                 provenance: Some(provenance.into()),
                 refused: rejected.get(&network).copied().unwrap_or_default(),
             });
-        let status = self.standing.borrow().clone();
+        let status = self.status.borrow().clone();
         let node = since.map(|since| {
             let since = since.duration_since(UNIX_EPOCH).unwrap_or_default();
             v1::BlocksOnNode {
@@ -280,7 +280,7 @@ impl Blocklist {
                 )),
             }
         });
-        let conflicts = self.fleet.conflicts_of(DocumentKind::Blocks).into_iter();
+        let conflicts = self.fleet.open_conflicts(DocumentKind::Blocks).into_iter();
         let header = self.fleet.blocks.document();
         v1::ListBlocksResponse {
             revision: header.map(|document| document.header().clone().into()),
@@ -291,13 +291,13 @@ impl Blocklist {
     }
 
     /// Queries the other load balancers for their status of `revision`, and sums their rejected requests per CIDR.
-    async fn blocks_elsewhere(
+    async fn query_peers(
         &self,
         revision: &str,
     ) -> (Vec<v1::BlocksOnNode>, BTreeMap<String, u64>) {
         let requests = self
             .fleet
-            .others_with_haproxy()
+            .live_peers_with_haproxy()
             .into_iter()
             .map(|node| async move {
                 let response = Peer::blocks(&self.fleet.cluster, &node, revision).await;
@@ -333,7 +333,7 @@ impl Blocklist {
     }
 }
 
-fn too_many(error: &BodyError) -> Failure {
+fn too_many_blocks(error: &BodyError) -> Failure {
     Failure::invalid(
         "networks",
         format!(

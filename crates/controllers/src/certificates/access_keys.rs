@@ -1,7 +1,7 @@
 //! RPC handlers for the access keys of the ELB-compatible API. Responses never include a key's secret.
 #![expect(missing_docs, reason = "admin.proto documents the RPCs")]
 
-use hafleet_api::call::{Answer, Intent, received, required};
+use hafleet_api::call::{RpcResult, WriteIntent, received, required};
 use hafleet_api::{Failure, v1};
 use hafleet_identity::{Credentials, certificate};
 use hafleet_model::secrets::{AccessKey, CertificateName, Confidential};
@@ -17,9 +17,9 @@ pub async fn put(
     writer: &CertificateWriter,
     credentials: &Credentials,
     request: Request<v1::PutAccessKeyRequest>,
-) -> Answer<v1::WriteCertificateResponse> {
+) -> RpcResult<v1::WriteCertificateResponse> {
     let (note, author, request) = received(request)?;
-    note.about(request.access_key_id.as_str());
+    note.set_subject(request.access_key_id.as_str());
     let id: CertificateName = required("access_key_id", &request.access_key_id)?;
 
     let is_valid_id = (16..=128).contains(&id.as_str().len())
@@ -37,41 +37,41 @@ pub async fn put(
         let problem = format!("a secret must have at least {MIN_SECRET_LEN} ASCII letters, digits or punctuation characters");
         Err(Failure::invalid("secret", problem))?;
     }
-    let verified = credentials.vouch_for_holder(&request.certificate);
+    let verified = credentials.verify_token_owner(&request.certificate);
     verified.map_err(|problem| Failure::invalid("certificate", problem))?;
     let change = CertificateChange::PutAccessKey(AccessKey {
         secret: Confidential::new(request.secret),
         certificate: request.certificate,
     });
-    let intent = Intent::new(author, request.comment, false);
+    let intent = WriteIntent::new(author, request.comment, false);
     let written = writer.write(&id, &change, &intent).await?;
-    Ok(written.answer(&note))
+    Ok(written.into_response(&note))
 }
 
 pub async fn remove(
     writer: &CertificateWriter,
     request: Request<v1::RemoveAccessKeyRequest>,
-) -> Answer<v1::WriteCertificateResponse> {
+) -> RpcResult<v1::WriteCertificateResponse> {
     let (note, author, request) = received(request)?;
-    note.about(request.access_key_id.as_str());
+    note.set_subject(request.access_key_id.as_str());
     let id = required("access_key_id", &request.access_key_id)?;
-    let intent = Intent::new(author, request.comment, false);
+    let intent = WriteIntent::new(author, request.comment, false);
     let change = CertificateChange::RemoveAccessKey;
     let written = writer.write(&id, &change, &intent).await?;
-    Ok(written.answer(&note))
+    Ok(written.into_response(&note))
 }
 
 pub async fn list(
     fleet: &Fleet,
     credentials: &Credentials,
     _: Request<v1::ListAccessKeysRequest>,
-) -> Answer<v1::ListAccessKeysResponse> {
-    let secrets = fleet.secrets.open().map_err(Failure::from)?;
+) -> RpcResult<v1::ListAccessKeysResponse> {
+    let secrets = fleet.secrets.decrypt_newest().map_err(Failure::from)?;
 
     let keys = secrets.access_keys().iter().map(|(id, key)| {
-        let details = certificate::describe(&key.certificate).ok();
+        let details = certificate::parse_pem(&key.certificate).ok();
         let identity = details.and_then(|details| details.identity);
-        let verified = credentials.vouch_for_holder(&key.certificate);
+        let verified = credentials.verify_token_owner(&key.certificate);
         v1::AccessKeyInfo {
             access_key_id: id.to_string(),
             person: identity.map_or_else(String::new, |identity| identity.principal.to_string()),

@@ -1,7 +1,7 @@
 //! RPC handlers for the fleet's certificates. Responses never include a private key.
 #![expect(missing_docs, reason = "admin.proto documents the RPCs")]
 
-use hafleet_api::call::{Answer, Intent, caller, received, required};
+use hafleet_api::call::{RpcResult, WriteIntent, caller, received, required};
 use hafleet_api::convert::timestamp;
 use hafleet_api::{Failure, v1};
 use hafleet_identity::Bundle;
@@ -11,28 +11,28 @@ use hafleet_state::{Fleet, Permits};
 use tonic::{Request, Response, Status};
 
 use super::served::ServedCertificates;
-use super::writer::{CertificateChange, CertificateWriter, Uses};
+use super::writer::{CertificateChange, CertificateWriter, CertificateUsage};
 
 /// A parsed certificate bundle, or the parse error.
-pub type ReadBundle = Result<Bundle, String>;
+pub type ParsedBundle = Result<Bundle, String>;
 
 pub async fn list(
     writer: &CertificateWriter,
     permits: &Permits,
     served: &ServedCertificates,
     request: Request<v1::ListCertificatesRequest>,
-) -> Answer<v1::ListCertificatesResponse> {
-    let usage = uses(writer, permits, &request).await?;
+) -> RpcResult<v1::ListCertificatesResponse> {
+    let usage = certificate_usage(writer, permits, &request).await?;
     let certificates = bundles(&writer.fleet)?.into_iter();
-    let conflicts = writer.fleet.conflicts_of(DocumentKind::Secrets).into_iter();
+    let conflicts = writer.fleet.open_conflicts(DocumentKind::Secrets).into_iter();
     let newest = writer.fleet.secrets.document();
     Ok(Response::new(v1::ListCertificatesResponse {
         revision: newest.map(|document| document.header().clone().into()),
         certificates: certificates
-            .map(|(name, bundle)| info(&name, bundle, &usage))
+            .map(|(name, bundle)| certificate_info(&name, bundle, &usage))
             .collect(),
         conflicts: conflicts.map(Into::into).collect(),
-        files: files(served),
+        files: local_files(served),
         orders: Vec::new(),
     }))
 }
@@ -41,77 +41,77 @@ pub async fn get(
     writer: &CertificateWriter,
     permits: &Permits,
     request: Request<v1::GetCertificateRequest>,
-) -> Answer<v1::CertificateInfo> {
+) -> RpcResult<v1::CertificateInfo> {
     let name: CertificateName = required("name", &request.get_ref().name)?;
-    let secrets = writer.fleet.secrets.open().map_err(Failure::from)?;
+    let secrets = writer.fleet.secrets.decrypt_newest().map_err(Failure::from)?;
     let pem = secrets.get(&name);
     let pem = pem.ok_or_else(|| Failure::UnknownCertificate(name.clone()))?;
-    let usage = uses(writer, permits, &request).await?;
-    Ok(Response::new(info(&name, read(pem), &usage)))
+    let usage = certificate_usage(writer, permits, &request).await?;
+    Ok(Response::new(certificate_info(&name, parse_bundle(pem), &usage)))
 }
 
 pub async fn put(
     writer: &CertificateWriter,
     request: Request<v1::PutCertificateRequest>,
-) -> Answer<v1::WriteCertificateResponse> {
+) -> RpcResult<v1::WriteCertificateResponse> {
     let (note, author, request) = received(request)?;
-    note.about(request.name.as_str());
+    note.set_subject(request.name.as_str());
     let name = required("name", &request.name)?;
     let change = CertificateChange::Put {
         pem: Confidential::new(request.pem),
         allow_expired: request.allow_expired,
     };
-    let intent = Intent::new(author, request.comment, request.force_without_majority);
+    let intent = WriteIntent::new(author, request.comment, request.force_without_majority);
     let written = writer.write(&name, &change, &intent).await?;
-    Ok(written.answer(&note))
+    Ok(written.into_response(&note))
 }
 
 pub async fn remove(
     writer: &CertificateWriter,
     request: Request<v1::RemoveCertificateRequest>,
-) -> Answer<v1::WriteCertificateResponse> {
+) -> RpcResult<v1::WriteCertificateResponse> {
     let (note, author, request) = received(request)?;
-    note.about(request.name.as_str());
+    note.set_subject(request.name.as_str());
     let name = required("name", &request.name)?;
     let change = CertificateChange::Remove {
         force: request.force,
     };
-    let intent = Intent::new(author, request.comment, request.force_without_majority);
+    let intent = WriteIntent::new(author, request.comment, request.force_without_majority);
     let written = writer.write(&name, &change, &intent).await?;
-    Ok(written.answer(&note))
+    Ok(written.into_response(&note))
 }
 
 pub async fn rotate_key(
     writer: &CertificateWriter,
     request: Request<v1::RotateSecretsKeyRequest>,
-) -> Answer<v1::WriteCertificateResponse> {
+) -> RpcResult<v1::WriteCertificateResponse> {
     let (note, author, request) = received(request)?;
-    let intent = Intent::new(author, request.comment, request.force_without_majority);
+    let intent = WriteIntent::new(author, request.comment, request.force_without_majority);
     let written = writer.rotate_key(&intent).await?;
-    Ok(written.answer(&note))
+    Ok(written.into_response(&note))
 }
 
 /// Finds the users of certificates. That renders the spec, so it needs a permit.
-async fn uses<T>(
+async fn certificate_usage<T>(
     writer: &CertificateWriter,
     permits: &Permits,
     request: &Request<T>,
-) -> Result<Uses, Status> {
-    let _permit = permits.for_check(caller(request)?).await?;
-    Ok(Uses::of(&writer.renderer))
+) -> Result<CertificateUsage, Status> {
+    let _permit = permits.acquire_for_validation(caller(request)?).await?;
+    Ok(CertificateUsage::new(&writer.renderer))
 }
 
 /// Returns the name and parsed bundle of each certificate in this node's copy of the secrets.
-pub fn bundles(fleet: &Fleet) -> Result<Vec<(CertificateName, ReadBundle)>, Failure> {
-    let secrets = fleet.secrets.open().map_err(Failure::from)?;
+pub fn bundles(fleet: &Fleet) -> Result<Vec<(CertificateName, ParsedBundle)>, Failure> {
+    let secrets = fleet.secrets.decrypt_newest().map_err(Failure::from)?;
     let certificates = secrets.iter();
-    Ok(certificates.map(|(name, pem)| (name.clone(), read(pem))).collect())
+    Ok(certificates.map(|(name, pem)| (name.clone(), parse_bundle(pem))).collect())
 }
 
 /// Returns the certificates that HAProxy serves from local files.
-fn files(served: &ServedCertificates) -> Vec<v1::CertificateInfo> {
+fn local_files(served: &ServedCertificates) -> Vec<v1::CertificateInfo> {
     let served = served.borrow().clone();
-    let files = served.iter().filter(|certificate| !certificate.is_fleets);
+    let files = served.iter().filter(|certificate| !certificate.is_managed);
     let to_proto = |at: Option<jiff::Timestamp>| Some(timestamp(at?.as_millisecond()));
     let files = files.map(|certificate| v1::CertificateInfo {
         name: certificate.name.clone(),
@@ -126,14 +126,14 @@ fn files(served: &ServedCertificates) -> Vec<v1::CertificateInfo> {
     files.collect()
 }
 
-fn read(pem: &Confidential) -> ReadBundle {
+fn parse_bundle(pem: &Confidential) -> ParsedBundle {
     Bundle::read([pem.expose()]).map_err(|error| error.to_string())
 }
 
-fn info(name: &CertificateName, bundle: ReadBundle, usage: &Uses) -> v1::CertificateInfo {
+fn certificate_info(name: &CertificateName, bundle: ParsedBundle, usage: &CertificateUsage) -> v1::CertificateInfo {
     let base = v1::CertificateInfo {
         name: name.to_string(),
-        used_by: usage.of_certificate(name),
+        used_by: usage.users_of(name),
         ..v1::CertificateInfo::default()
     };
     match bundle {

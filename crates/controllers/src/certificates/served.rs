@@ -7,42 +7,42 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use hafleet_cluster::{Cluster, View};
-use hafleet_dataplane::{Renderer, Runs, runs};
+use hafleet_dataplane::{Renderer, RunningState, running_state};
 use hafleet_haproxy::runtime::ServedCertificate;
 use hafleet_identity::Bundle;
-use hafleet_kit::occupy;
-use hafleet_model::ending::{SOON, near_end};
-use hafleet_model::report::{EndingCertificate, NamelessFrontend, TroubledCertificates};
+use hafleet_kit::block_in_place;
+use hafleet_model::expiry::{MAX_EXPIRY_WARNING, expiry_warning_period};
+use hafleet_model::report::{ExpiringCertificate, UncoveredHosts, CertificateWarnings};
 use hafleet_model::{Document, DocumentKind, Secrets, Spec, with_causes};
-use hafleet_state::{Activation, Outcome, Pace, Reconcile, watch_for};
+use hafleet_state::{Activation, Outcome, Schedule, Reconcile, watch_for};
 use jiff::Timestamp;
 use jiff::civil::DateTime;
 use jiff::tz::TimeZone;
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep_until};
 
-pub const PACE: Pace = Pace::every_ms(60_000).backoff_ms(5_000, 60_000);
+pub const SCHEDULE: Schedule = Schedule::every_ms(60_000).backoff_ms(5_000, 60_000);
 /// The number of extra checks after a change. HAProxy loads a certificate shortly after the fleet stores it.
-const LOOKS: u32 = 3;
-const SOON_AFTER: Duration = Duration::from_secs(3);
+const FOLLOW_UP_CHECKS: u32 = 3;
+const FOLLOW_UP_INTERVAL: Duration = Duration::from_secs(3);
 /// Limits the rate of checks. Each check queries HAProxy once per certificate, and hundreds of changes can arrive per
 /// second.
-const REST: Duration = Duration::from_millis(250);
+const MIN_CHECK_INTERVAL: Duration = Duration::from_millis(250);
 /// The limit on each list in the node's report.
-const REPORTED: usize = 6;
+const MAX_REPORTED: usize = 6;
 /// Longer names are truncated in the node's report.
-const MAX_NAME: usize = 120;
+const MAX_NAME_CHARS: usize = 120;
 
 /// The certificates that the local HAProxy had at the last check.
-pub type ServedCertificates = watch::Sender<Arc<[Served]>>;
+pub type ServedCertificates = watch::Sender<Arc<[LoadedCertificate]>>;
 
 /// A certificate that HAProxy has loaded.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Served {
+pub struct LoadedCertificate {
     /// The name that binds use, or the file path.
     pub name: String,
     /// Whether the fleet stores the certificate. Otherwise it is a local file.
-    pub is_fleets: bool,
+    pub is_managed: bool,
     /// The host names that the certificate covers.
     pub names: Vec<String>,
     /// The start of the validity period, if HAProxy reports it.
@@ -51,19 +51,19 @@ pub struct Served {
     pub not_after: Option<Timestamp>,
 }
 
-impl Served {
+impl LoadedCertificate {
     /// Returns the time from which the certificate counts as expiring soon.
-    pub fn near(&self) -> Option<Timestamp> {
+    pub fn expiry_warning_at(&self) -> Option<Timestamp> {
         let expiry = self.not_after?;
         let lifetime = self.not_before.map(|start| expiry.duration_since(start));
         let lifetime = lifetime.and_then(|lifetime| Duration::try_from(lifetime).ok());
-        expiry.checked_sub(near_end(lifetime.unwrap_or(Duration::MAX), SOON))
+        expiry.checked_sub(expiry_warning_period(lifetime.unwrap_or(Duration::MAX), MAX_EXPIRY_WARNING))
             .ok()
     }
 
     /// Returns whether a bind that lists `certificate` loads this one. The name may be a directory, or a bundle with
     /// one file per key type.
-    fn is_of(&self, certificate: &str) -> bool {
+    fn is_loaded_by(&self, certificate: &str) -> bool {
         let suffix = self.name.strip_prefix(certificate);
         suffix.is_some_and(|suffix| {
             suffix.is_empty() || suffix.starts_with('/') || [".rsa", ".ecdsa", ".dsa"].contains(&suffix)
@@ -72,7 +72,7 @@ impl Served {
 
     /// Returns whether the certificate is valid for a route's `host`. For `*.example.com`, any name in that domain is
     /// enough.
-    fn is_for(&self, host: &str) -> bool {
+    fn covers(&self, host: &str) -> bool {
         let host = host.to_ascii_lowercase();
         self.names.iter().any(|name| {
             let name = name.to_ascii_lowercase();
@@ -92,31 +92,31 @@ impl Served {
 ///
 /// # Errors
 /// Fails if HAProxy does not respond or the fleet's secrets cannot be read.
-pub async fn served(renderer: &Renderer) -> Result<Vec<Served>, String> {
+pub async fn query_certificates(renderer: &Renderer) -> Result<Vec<LoadedCertificate>, String> {
     let inspector = &renderer.inspector;
     let served = inspector.served_certificates().await;
     let served = served.map_err(|error| with_causes(&error))?;
-    let secrets = renderer.fleet.secrets.open();
+    let secrets = renderer.fleet.secrets.decrypt_newest();
     let secrets = secrets.map_err(|error| with_causes(&error))?;
     let certificates = served.into_iter().map(|certificate| {
-        let (name, is_managed) = inspector.name_of_certificate(&certificate.file);
-        let chain_expiry = is_managed.then(|| end_of_chain(&secrets, &name)).flatten();
-        read(certificate, (name, is_managed), chain_expiry)
+        let (name, is_managed) = inspector.certificate_name(&certificate.file);
+        let chain_expiry = is_managed.then(|| earliest_chain_expiry(&secrets, &name)).flatten();
+        from_runtime(certificate, (name, is_managed), chain_expiry)
     });
-    Ok(occupy(|| certificates.collect()))
+    Ok(block_in_place(|| certificates.collect()))
 }
 
-fn read(
+fn from_runtime(
     certificate: ServedCertificate,
     (name, is_managed): (String, bool),
     chain_expiry: Option<Timestamp>,
-) -> Served {
-    let expiry = certificate.not_after.as_deref().and_then(time);
-    Served {
+) -> LoadedCertificate {
+    let expiry = certificate.not_after.as_deref().and_then(parse_openssl_time);
+    LoadedCertificate {
         name,
-        is_fleets: is_managed,
+        is_managed,
         names: certificate.names,
-        not_before: certificate.not_before.as_deref().and_then(time),
+        not_before: certificate.not_before.as_deref().and_then(parse_openssl_time),
         not_after: expiry.map(|expiry| chain_expiry.map_or(expiry, |chain_expiry| chain_expiry.min(expiry))),
     }
 }
@@ -124,7 +124,7 @@ fn read(
 /// Returns the earliest expiry in the chain of the fleet's certificate `name`.
 ///
 /// A self-signed root is ignored, because clients use the copy in their own trust store.
-fn end_of_chain(secrets: &Secrets, name: &str) -> Option<Timestamp> {
+fn earliest_chain_expiry(secrets: &Secrets, name: &str) -> Option<Timestamp> {
     let pem = secrets.get(&name.parse().ok()?)?;
     let bundle = Bundle::read([pem.expose()]).ok()?;
     let chain = bundle.chain().iter().filter(|issuer| !issuer.is_self_issued);
@@ -132,7 +132,7 @@ fn end_of_chain(secrets: &Secrets, name: &str) -> Option<Timestamp> {
 }
 
 /// Parses a time in OpenSSL's format, such as `Sep  2 21:20:13 2027 GMT`.
-fn time(text: &str) -> Option<Timestamp> {
+fn parse_openssl_time(text: &str) -> Option<Timestamp> {
     let fields: Vec<_> = text.split_whitespace().collect();
     let time = DateTime::strptime("%b %d %H:%M:%S %Y GMT", fields.join(" ")).ok()?;
     let time = time.to_zoned(TimeZone::UTC).ok()?;
@@ -140,41 +140,41 @@ fn time(text: &str) -> Option<Timestamp> {
 }
 
 /// Finds certificates that have expired or expire soon, and frontends of `spec` with hosts that no certificate covers.
-fn troubles(served: &[Served], spec: Option<&Spec>, now: Timestamp) -> TroubledCertificates {
-    let truncate = |name: &str| name.chars().take(MAX_NAME).collect::<String>();
-    let expiring = served.iter().filter(|certificate| certificate.near() < Some(now));
+fn find_problems(served: &[LoadedCertificate], spec: Option<&Spec>, now: Timestamp) -> CertificateWarnings {
+    let truncate = |name: &str| name.chars().take(MAX_NAME_CHARS).collect::<String>();
+    let expiring = served.iter().filter(|certificate| certificate.expiry_warning_at() < Some(now));
     let orders = spec.map_or(&[][..], |spec| &spec.certificates);
     let expiring = expiring.filter_map(|certificate| {
         let is_renewed = orders.iter().any(|order| order.name() == certificate.name);
-        Some(EndingCertificate {
+        Some(ExpiringCertificate {
             name: truncate(&certificate.name),
-            is_fleets: certificate.is_fleets,
-            is_renewed: certificate.is_fleets && is_renewed,
+            is_fleets: certificate.is_managed,
+            is_renewed: certificate.is_managed && is_renewed,
             not_after_ms: certificate.not_after?.as_millisecond(),
         })
     });
     let mut expiring: Vec<_> = expiring.collect();
     expiring.sort_by_key(|certificate| certificate.not_after_ms);
-    expiring.truncate(REPORTED);
-    let uncovered = spec.map(|spec| nameless(served, spec));
+    expiring.truncate(MAX_REPORTED);
+    let uncovered = spec.map(|spec| uncovered_frontends(served, spec));
     let mut uncovered = uncovered.unwrap_or_default();
-    uncovered.truncate(REPORTED);
+    uncovered.truncate(MAX_REPORTED);
     for host in uncovered.iter_mut().flat_map(|frontend| &mut frontend.hosts) {
         *host = truncate(host);
     }
-    TroubledCertificates { ending: expiring, nameless: uncovered }
+    CertificateWarnings { ending: expiring, nameless: uncovered }
 }
 
 /// Returns the frontends with a route whose host is not covered by the certificates of a TLS bind.
-fn nameless(served: &[Served], spec: &Spec) -> Vec<NamelessFrontend> {
+fn uncovered_frontends(served: &[LoadedCertificate], spec: &Spec) -> Vec<UncoveredHosts> {
     if spec.template.is_some() {
         return Vec::new();
     }
     let frontends = spec.frontends.iter().filter_map(|frontend| {
         let mut hosts = Vec::new();
         for tls in frontend.binds.iter().filter_map(|bind| bind.tls.as_ref()) {
-            let loaded_for = |name: &String| served.iter().filter(|certificate| certificate.is_of(name)).collect();
-            let bind_certificates: Vec<Vec<&Served>> = tls.certificates.iter().map(loaded_for).collect();
+            let loaded_for = |name: &String| served.iter().filter(|certificate| certificate.is_loaded_by(name)).collect();
+            let bind_certificates: Vec<Vec<&LoadedCertificate>> = tls.certificates.iter().map(loaded_for).collect();
             if bind_certificates.iter().any(Vec::is_empty) {
                 // HAProxy has not loaded this bind's certificates yet, or does not report them.
                 continue;
@@ -183,13 +183,13 @@ fn nameless(served: &[Served], spec: &Spec) -> Vec<NamelessFrontend> {
             let route_hosts = routes.filter_map(|route| route.host.as_ref());
             // HAProxy does not report a certificate's IP addresses.
             let route_hosts = route_hosts.filter(|host| host.parse::<IpAddr>().is_err());
-            let uncovered = route_hosts.filter(|host| !bind_certificates.iter().flatten().any(|certificate| certificate.is_for(host)));
+            let uncovered = route_hosts.filter(|host| !bind_certificates.iter().flatten().any(|certificate| certificate.covers(host)));
             hosts.extend(uncovered.cloned());
         }
         hosts.sort_unstable();
         hosts.dedup();
-        hosts.truncate(NamelessFrontend::NAMED);
-        (!hosts.is_empty()).then(|| NamelessFrontend {
+        hosts.truncate(UncoveredHosts::MAX_LISTED_HOSTS);
+        (!hosts.is_empty()).then(|| UncoveredHosts {
             frontend: frontend.name.clone(),
             hosts,
         })
@@ -198,19 +198,19 @@ fn nameless(served: &[Served], spec: &Spec) -> Vec<NamelessFrontend> {
 }
 
 /// Checks the certificates of the local HAProxy periodically and after changes.
-pub struct ServedLoop {
+pub struct CertificateMonitor {
     renderer: Renderer,
     cluster: Cluster,
     view: watch::Receiver<Arc<View>>,
     secrets: watch::Receiver<Option<Arc<Document>>>,
-    runs: Runs,
-    looks: u32,
+    runs: RunningState,
+    follow_ups_left: u32,
     /// The earliest time at which a change may trigger the next check.
-    rested: Instant,
-    seen: ServedCertificates,
+    next_check: Instant,
+    certificates: ServedCertificates,
 }
 
-impl ServedLoop {
+impl CertificateMonitor {
     /// Creates the monitor, which publishes its results in `certificates`.
     pub fn new(renderer: Renderer, certificates: ServedCertificates) -> Self {
         let cluster = renderer.fleet.cluster.clone();
@@ -219,51 +219,51 @@ impl ServedLoop {
             view: cluster.view(),
             secrets: cluster.document(DocumentKind::Secrets),
             cluster,
-            runs: Runs::default(),
-            looks: LOOKS,
-            rested: Instant::now(),
-            seen: certificates,
+            runs: RunningState::default(),
+            follow_ups_left: FOLLOW_UP_CHECKS,
+            next_check: Instant::now(),
+            certificates,
         }
     }
 
     /// Finds problems with `served`. The newest spec is considered only if HAProxy runs it.
-    fn troubles(&self, served: &[Served]) -> TroubledCertificates {
+    fn problems(&self, served: &[LoadedCertificate]) -> CertificateWarnings {
         let newest = self.renderer.fleet.specs.document();
         let newest = newest.filter(|newest| Some(newest.revision()) == self.runs.0);
         let loaded = newest.and_then(|newest| self.renderer.fleet.specs.read(&newest).ok());
         let spec = loaded.as_ref().map(|loaded| &loaded.spec);
-        troubles(served, spec, Timestamp::now())
+        find_problems(served, spec, Timestamp::now())
     }
 }
 
-impl Reconcile for ServedLoop {
+impl Reconcile for CertificateMonitor {
     const NAME: &'static str = "certificates";
 
     async fn changed(&mut self) {
         let previous = self.runs;
         tokio::select! {
-            () = watch_for(&mut self.view, |view| runs(view) != previous) => {}
+            () = watch_for(&mut self.view, |view| running_state(view) != previous) => {}
             Ok(()) = self.secrets.changed() => {}
         }
-        self.looks = LOOKS;
-        sleep_until(self.rested).await;
+        self.follow_ups_left = FOLLOW_UP_CHECKS;
+        sleep_until(self.next_check).await;
     }
 
     async fn reconcile(&mut self, _: Activation) -> Outcome {
-        self.runs = runs(&self.view.borrow_and_update());
-        match served(&self.renderer).await {
+        self.runs = running_state(&self.view.borrow_and_update());
+        match query_certificates(&self.renderer).await {
             Ok(served) => {
-                let problems = self.troubles(&served);
-                self.cluster.report(|report| report.served = problems);
-                self.seen.send_replace(served.into());
+                let problems = self.problems(&served);
+                self.cluster.update_report(|report| report.served = problems);
+                self.certificates.send_replace(served.into());
             }
             // An unresponsive HAProxy is reported elsewhere. Keep the last known certificates.
             Err(error) => tracing::debug!(error, "cannot query HAProxy for its certificates"),
         }
-        self.rested = Instant::now() + REST;
-        if self.looks > 0 {
-            self.looks -= 1;
-            return Outcome::later(SOON_AFTER, "HAProxy may be about to load new certificates");
+        self.next_check = Instant::now() + MIN_CHECK_INTERVAL;
+        if self.follow_ups_left > 0 {
+            self.follow_ups_left -= 1;
+            return Outcome::defer(FOLLOW_UP_INTERVAL, "HAProxy may be about to load new certificates");
         }
         Outcome::Done
     }
@@ -276,13 +276,13 @@ mod tests {
     use super::*;
 
     fn at(text: &str) -> Option<Timestamp> {
-        time(text)
+        parse_openssl_time(text)
     }
 
-    fn certificate(name: &str, names: &[&str]) -> Served {
-        Served {
+    fn certificate(name: &str, names: &[&str]) -> LoadedCertificate {
+        LoadedCertificate {
             name: name.into(),
-            is_fleets: true,
+            is_managed: true,
             names: names.iter().map(ToString::to_string).collect(),
             not_before: at("Jan  1 00:00:00 2027 GMT"),
             not_after: at("Dec 31 00:00:00 2027 GMT"),
@@ -291,7 +291,7 @@ mod tests {
 
     #[test]
     fn parses_openssl_times() {
-        let parse = |text| time(text).map(|timestamp| timestamp.to_string());
+        let parse = |text| parse_openssl_time(text).map(|timestamp| timestamp.to_string());
         assert_eq!(
             parse("Sep  2 21:20:13 2027 GMT").as_deref(),
             Some("2027-09-02T21:20:13Z")
@@ -302,7 +302,7 @@ mod tests {
     #[test]
     fn expiry_within_three_weeks_is_reported() {
         let served = [certificate("a.pem", &[]), certificate("b.pem", &[])];
-        let expiring = |now| troubles(&served, None, at(now).unwrap()).ending.len();
+        let expiring = |now| find_problems(&served, None, at(now).unwrap()).ending.len();
         assert_eq!(expiring("Dec  9 00:00:00 2027 GMT"), 0);
         assert_eq!(expiring("Dec 11 00:00:00 2027 GMT"), 2);
         assert_eq!(expiring("Jan 11 00:00:00 2028 GMT"), 2);
@@ -325,8 +325,8 @@ frontends:
 backends: [{name: site, servers: [{name: s1, address: 192.0.2.1, port: 80}]}]
 ";
         let spec = load(spec).unwrap().spec;
-        let uncovered = |served: &[Served]| {
-            let frontends = nameless(served, &spec).into_iter();
+        let uncovered = |served: &[LoadedCertificate]| {
+            let frontends = uncovered_frontends(served, &spec).into_iter();
             frontends.flat_map(|frontend| frontend.hosts).collect::<Vec<_>>()
         };
         let shop = certificate("shop.pem", &["www.shop.example", "*.shop.example"]);

@@ -5,16 +5,16 @@ use std::sync::Arc;
 
 use hafleet_acme::new_account;
 use hafleet_api::Failure;
-use hafleet_api::call::Intent;
+use hafleet_api::call::WriteIntent;
 use hafleet_dataplane::{RenderedSpec, Renderer};
-use hafleet_haproxy::{CheckError, HeldCertificate, ToolError};
-use hafleet_identity::{Bundle, Credentials, Issuer};
+use hafleet_haproxy::{CheckError, InstalledCertificate, ToolError};
+use hafleet_identity::{Bundle, Credentials, IntermediateCa};
 use hafleet_model::report::Capability;
-use hafleet_model::secrets::{AccessKey, CertificateName, Confidential, IssuerKey};
-use hafleet_model::spec::{Finding, Frontend};
+use hafleet_model::secrets::{AccessKey, CertificateName, Confidential, IntermediateCaKey};
+use hafleet_model::spec::{Diagnostic, Frontend};
 use hafleet_model::{Document, Secrets, with_causes};
 use hafleet_state::Content as _;
-use hafleet_state::{Author, Draft, Fleet, KeyChoice, Sealed, SealedBody, UpdateError, Written};
+use hafleet_state::{Author, Draft, Fleet, KeyChoice, SealedSecrets, SealedBody, UpdateError, WriteResult};
 use jiff::Timestamp;
 
 /// The length limit of a generated revision comment, enough for about 100 node names.
@@ -32,8 +32,8 @@ pub(crate) enum CertificateChange {
     },
     PutAccessKey(AccessKey),
     /// Stores the fleet's intermediate CA.
-    PutIssuer {
-        issuer: IssuerKey,
+    PutIntermediateCa {
+        issuer: IntermediateCaKey,
         /// Replaces an existing intermediate CA.
         replace: bool,
     },
@@ -59,33 +59,33 @@ impl CertificateWriter {
         &self,
         name: &CertificateName,
         change: &CertificateChange,
-        intent: &Intent,
-    ) -> Result<Written, Failure> {
-        self.fleet.expect_leader()?;
-        let bundle_to_put = self.examine(change).await?;
+        intent: &WriteIntent,
+    ) -> Result<WriteResult, Failure> {
+        self.fleet.require_leader()?;
+        let bundle_to_put = self.validate(change).await?;
         // An intermediate CA is replaced when it is compromised. The attacker then also has the key that encrypts the
         // secrets.
         let key = match change {
-            CertificateChange::PutIssuer { replace: true, .. } => KeyChoice::New,
-            _ => KeyChoice::Same,
+            CertificateChange::PutIntermediateCa { replace: true, .. } => KeyChoice::New,
+            _ => KeyChoice::Current,
         };
         let warnings = bundle_to_put
             .iter()
             .flat_map(|bundle| bundle.warnings(Timestamp::now()));
-        let warnings = warnings.map(|message| Finding::new("", message)).collect();
+        let warnings = warnings.map(|message| Diagnostic::new("", message)).collect();
         let comment = match change {
             _ if !intent.comment.is_empty() => intent.comment.clone(),
             CertificateChange::Put { .. } => format!("put {name}"),
             CertificateChange::Remove { .. } => format!("remove {name}"),
             CertificateChange::PutAccessKey(_) => format!("put access key {name}"),
             CertificateChange::RemoveAccessKey => format!("remove access key {name}"),
-            CertificateChange::PutIssuer { .. } => "put the intermediate CA".to_owned(),
+            CertificateChange::PutIntermediateCa { .. } => "put the intermediate CA".to_owned(),
         };
-        let intent = Intent::new(intent.author.clone(), comment, intent.force);
+        let intent = WriteIntent::new(intent.author.clone(), comment, intent.force);
         let written = self.edit(key, &intent, |secrets| {
-            self.change(secrets, (name, change), bundle_to_put.as_ref())
+            self.apply_change(secrets, (name, change), bundle_to_put.as_ref())
         });
-        Ok(written.await?.with(warnings))
+        Ok(written.await?.with_warnings(warnings))
     }
 
     /// Applies `change` to the fleet's secrets and writes the result.
@@ -94,23 +94,23 @@ impl CertificateWriter {
     pub(crate) async fn edit(
         &self,
         key: KeyChoice,
-        intent: &Intent,
+        intent: &WriteIntent,
         change: impl Fn(&mut Secrets) -> Result<bool, Failure>,
-    ) -> Result<Written, Failure> {
+    ) -> Result<WriteResult, Failure> {
         let draft = |current: Option<&Document>| -> Result<Option<Draft>, Failure> {
             let mut secrets = self.fleet.secrets.vault.read(current)?;
             if !change(&mut secrets)? {
                 return Ok(None);
             }
             if key == KeyChoice::New {
-                renew_account(&mut secrets)?;
+                rotate_account_key(&mut secrets)?;
             }
-            let body = self.sealed(&secrets, current, key)?;
+            let body = self.seal(&secrets, current, key)?;
             Ok(Some(Draft::new(body.text.as_str(), intent.comment.clone())))
         };
         let secrets = &self.fleet.secrets.replicated;
         let (_lock, mut latest) = (secrets.lock().await, None);
-        let written = secrets.update(Author::of(intent), |current| {
+        let written = secrets.update(Author::from_intent(intent), |current| {
             latest = current;
             ready(draft(latest.as_deref()))
         });
@@ -118,29 +118,29 @@ impl CertificateWriter {
         match (written, latest) {
             (Some(written), _) => Ok(written.into()),
             (None, Some(current)) => {
-                Ok(Written::as_it_is(&self.fleet.cluster, &current, &intent.author).await)
+                Ok(WriteResult::confirm_existing(&self.fleet.cluster, &current, &intent.author).await)
             }
-            (None, None) => Err(UpdateError::Contended(Sealed::CONTENDED).into()),
+            (None, None) => Err(UpdateError::Contended(SealedSecrets::CONTENTION_MESSAGE).into()),
         }
     }
 
     /// Encrypts all secrets under a new key, and renews the key of the ACME account.
-    pub(crate) async fn rotate_key(&self, intent: &Intent) -> Result<Written, Failure> {
-        self.fleet.expect_leader()?;
+    pub(crate) async fn rotate_key(&self, intent: &WriteIntent) -> Result<WriteResult, Failure> {
+        self.fleet.require_leader()?;
         let invalid = |problem: &str| Failure::invalid("key", problem);
         let draft = |current: Option<Arc<Document>>| -> Result<Option<Draft>, Failure> {
             let Some(current) = current else {
                 return Ok(None);
             };
             let mut secrets = self.fleet.secrets.vault.read(Some(&current))?;
-            renew_account(&mut secrets)?;
-            let body = self.sealed(&secrets, Some(&current), KeyChoice::New)?;
+            rotate_account_key(&mut secrets)?;
+            let body = self.seal(&secrets, Some(&current), KeyChoice::New)?;
             let key = body.key.as_ref().ok_or_else(|| {
                 invalid(
                     "a live node runs a version that cannot read encrypted secrets; upgrade it first",
                 )
             })?;
-            let nodes: Vec<_> = body.nodes.iter().map(ToString::to_string).collect();
+            let nodes: Vec<_> = body.recipients.iter().map(ToString::to_string).collect();
             let comment = match intent.comment.as_str() {
                 "" => format!("new key {key}, for {}", nodes.join(", ")),
                 comment => comment.to_owned(),
@@ -150,8 +150,8 @@ impl CertificateWriter {
         };
         let secrets = &self.fleet.secrets.replicated;
         let _lock = secrets.lock().await;
-        let written = secrets.update(Author::of(intent), |current| ready(draft(current)));
-        written.await?.map(Written::from).ok_or_else(|| {
+        let written = secrets.update(Author::from_intent(intent), |current| ready(draft(current)));
+        written.await?.map(WriteResult::from).ok_or_else(|| {
             invalid("the fleet has no certificates, so there is no key to rotate; `hafleet certificate \
                  put` creates the first key")
         })
@@ -162,37 +162,37 @@ impl CertificateWriter {
     ///
     /// # Errors
     /// Fails if no root CA of the fleet has signed `issuer`, or a live agent does not support intermediate CAs.
-    pub async fn put_issuer(
+    pub async fn put_intermediate_ca(
         &self,
-        issuer: &Issuer,
+        issuer: &IntermediateCa,
         credentials: &Credentials,
         replace: bool,
-        intent: &Intent,
-    ) -> Result<Written, Failure> {
+        intent: &WriteIntent,
+    ) -> Result<WriteResult, Failure> {
         let invalid = |problem: String| Failure::invalid("certificate_pem", problem);
-        if !issuer.is_fleets() || !credentials.vouch_for_issuer(issuer) {
+        if !issuer.is_fleet_wide() || !credentials.trusts_intermediate_ca(issuer) {
             let problem = "not signed by a root CA of this fleet as a fleet-wide intermediate CA, or revoked; \
                  create one with `hafleet pki intermediate`";
             return Err(invalid(problem.to_owned()));
         }
-        self.fleet.expect_leader()?;
+        self.fleet.require_leader()?;
         self.fleet.require(Capability::IntermediateCa)?;
-        let current = self.fleet.secrets.open().map_err(Failure::from)?;
-        let current = current.issuer();
-        let current = current.and_then(|key| Issuer::from_secret(credentials.fleet(), key).ok());
-        let is_trusted = current.is_some_and(|current| credentials.vouch_for_issuer(&current));
-        let change = CertificateChange::PutIssuer {
+        let current = self.fleet.secrets.decrypt_newest().map_err(Failure::from)?;
+        let current = current.intermediate_ca();
+        let current = current.and_then(|key| IntermediateCa::from_secret(credentials.fleet(), key).ok());
+        let is_trusted = current.is_some_and(|current| credentials.trusts_intermediate_ca(&current));
+        let change = CertificateChange::PutIntermediateCa {
             issuer: issuer.to_secret(),
             replace: replace || !is_trusted,
         };
-        let name = CertificateName::new(IssuerKey::NAME);
+        let name = CertificateName::new(IntermediateCaKey::NAME);
         let name = name.map_err(|error| Failure::Internal(error.to_string()))?;
         self.write(&name, &change, intent).await
     }
 
     /// Checks a new certificate's bundle and validity period, and validates it with HAProxy. Returns `None` for other
     /// changes.
-    pub(crate) async fn examine(
+    pub(crate) async fn validate(
         &self,
         change: &CertificateChange,
     ) -> Result<Option<Bundle>, Failure> {
@@ -202,7 +202,7 @@ impl CertificateWriter {
         let invalid = |problem: String| Failure::invalid("pem", problem);
         let bundle = Bundle::read([pem.expose()]).map_err(|error| invalid(error.to_string()))?;
         if !allow_expired {
-            let validity = bundle.check_time(Timestamp::now());
+            let validity = bundle.check_validity(Timestamp::now());
             validity.map_err(|error| {
                 invalid(format!("{error}. Use --allow-expired to store it anyway"))
             })?;
@@ -210,14 +210,14 @@ impl CertificateWriter {
         let inspector = &self.renderer.inspector;
         match inspector.check_certificate(bundle.pem()).await {
             // A witness has no HAProxy, so the checks of the bundle have to suffice.
-            Ok(()) | Err(CheckError::Tool(ToolError::Absent)) => Ok(Some(bundle)),
+            Ok(()) | Err(CheckError::Tool(ToolError::NoHaproxy)) => Ok(Some(bundle)),
             Err(CheckError::Invalid(diagnostics)) => Err(invalid(diagnostics.to_string())),
             Err(error) => Err(Failure::Internal(with_causes(&error))),
         }
     }
 
     /// Applies the change to `secrets`, and returns whether they were modified.
-    fn change(
+    fn apply_change(
         &self,
         secrets: &mut Secrets,
         (name, change): (&CertificateName, &CertificateChange),
@@ -230,7 +230,7 @@ impl CertificateWriter {
                 }
                 let users = match force {
                     true => Vec::new(),
-                    false => Uses::of(&self.renderer).of_certificate(name),
+                    false => CertificateUsage::new(&self.renderer).users_of(name),
                 };
                 if !users.is_empty() {
                     let name = name.clone();
@@ -238,7 +238,7 @@ impl CertificateWriter {
                 }
                 true
             }
-            (CertificateChange::Put { .. }, Some(_)) if self.is_renewed(secrets, name) => {
+            (CertificateChange::Put { .. }, Some(_)) if self.is_acme_managed(secrets, name) => {
                 return Err(Failure::invalid(
                     "name",
                     format!(
@@ -257,9 +257,9 @@ impl CertificateWriter {
                 let result = secrets.put_access_key(name.clone(), key.clone());
                 result.map_err(|error| Failure::invalid("access_key_id", error.to_string()))?
             }
-            (CertificateChange::PutIssuer { issuer, replace }, _) => {
-                let should_store = *replace || secrets.issuer().is_none();
-                let result = should_store.then(|| secrets.put_issuer(issuer.clone()));
+            (CertificateChange::PutIntermediateCa { issuer, replace }, _) => {
+                let should_store = *replace || secrets.intermediate_ca().is_none();
+                let result = should_store.then(|| secrets.put_intermediate_ca(issuer.clone()));
                 let result = result
                     .transpose()
                     .map_err(|error| Failure::invalid("certificate_pem", error.to_string()))?;
@@ -278,7 +278,7 @@ impl CertificateWriter {
     }
 
     /// Returns whether the spec orders the certificate `name` and an ACME CA has already issued it.
-    fn is_renewed(&self, secrets: &Secrets, name: &CertificateName) -> bool {
+    fn is_acme_managed(&self, secrets: &Secrets, name: &CertificateName) -> bool {
         let mut accounts = secrets.acme().into_iter();
         let is_issued = accounts.any(|account| account.issued.contains_key(name));
         let newest = self.fleet.specs.newest();
@@ -286,29 +286,29 @@ impl CertificateWriter {
         is_issued && orders.any(|order| order.name() == name.as_str())
     }
 
-    fn sealed(
+    fn seal(
         &self,
         secrets: &Secrets,
         current: Option<&Document>,
         choice: KeyChoice,
     ) -> Result<SealedBody, Failure> {
         let vault = &self.fleet.secrets.vault;
-        Ok(vault.body(secrets, current, choice, &self.fleet.view())?)
+        Ok(vault.seal(secrets, current, choice, &self.fleet.view())?)
     }
 }
 
 /// Finds references to certificates in the current spec, a rollout's candidate and discovered services, as this node
 /// renders them.
-pub(crate) struct Uses(Vec<RenderedSpec>);
+pub(crate) struct CertificateUsage(Vec<RenderedSpec>);
 
-impl Uses {
-    pub(crate) fn of(renderer: &Renderer) -> Self {
+impl CertificateUsage {
+    pub(crate) fn new(renderer: &Renderer) -> Self {
         Self(renderer.all_current().collect())
     }
 
     /// Returns the frontends whose binds list the certificate. If there are none, names the template or raw text that
     /// references it.
-    pub(crate) fn of_certificate(&self, name: &CertificateName) -> Vec<String> {
+    pub(crate) fn users_of(&self, name: &CertificateName) -> Vec<String> {
         let mut users = Vec::new();
         for user in self.0.iter().flat_map(|rendered| users_in(rendered, name)) {
             if !users.contains(&user) {
@@ -331,7 +331,7 @@ fn users_in(current: &RenderedSpec, name: &CertificateName) -> Vec<String> {
     let frontends = frontends.filter(|_| !is_template);
     let mut users: Vec<_> = frontends.map(|frontend| frontend.name.clone()).collect();
     let mut held = current.rendered().certificates().iter();
-    if users.is_empty() && held.any(|held: &HeldCertificate| held.name() == name) {
+    if users.is_empty() && held.any(|held: &InstalledCertificate| held.name() == name) {
         let text = if is_template { "template" } else { "raw text" };
         users.push(text.to_owned());
     }
@@ -339,11 +339,11 @@ fn users_in(current: &RenderedSpec, name: &CertificateName) -> Vec<String> {
 }
 
 /// Replaces the ACME account key, if there is one. The ACME controller then performs the rollover at each CA.
-fn renew_account(secrets: &mut Secrets) -> Result<(), Failure> {
+fn rotate_account_key(secrets: &mut Secrets) -> Result<(), Failure> {
     let Some(mut account) = secrets.acme().cloned() else {
         return Ok(());
     };
-    account.take_key(new_account().map_err(|error| Failure::Internal(error.words))?);
+    account.rotate_key(new_account().map_err(|error| Failure::Internal(error.message))?);
     let result = secrets.put_acme(account);
     result.map_err(|error| Failure::Internal(error.to_string()))?;
     Ok(())

@@ -4,35 +4,35 @@ use std::net::IpAddr;
 
 use hafleet_api::v1;
 use hafleet_api::v1::publish_found_request::Said;
-use hafleet_discovery::{Address, AddressKind, Answer, Condition, Found, LeftOut, SourceError};
+use hafleet_discovery::{Address, AddressKind, SourceResponse, Readiness, DiscoveredServer, SkippedItem, SourceError};
 
 /// An invalid field in a node's container report.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error("invalid {field} in container {id:?}")]
-pub struct BadFound {
+pub struct InvalidContainerError {
     field: &'static str,
     id: String,
 }
 
 /// Encodes the result of a node's Docker source for the leader.
-pub fn said_of(result: Result<Answer, SourceError>) -> Said {
+pub fn encode_report(result: Result<SourceResponse, SourceError>) -> Said {
     match result {
         Ok(answer) => Said::Found(v1::FoundServers {
-            servers: answer.found.into_iter().map(found).collect(),
-            left_out: answer.left_out.into_iter().map(left_out).collect(),
+            servers: answer.servers.into_iter().map(encode_server).collect(),
+            left_out: answer.skipped.into_iter().map(encode_skipped).collect(),
         }),
         Err(error) => Said::Error(error.to_string()),
     }
 }
 
-pub(super) fn left_out(item: LeftOut) -> v1::LeftOut {
+pub(super) fn encode_skipped(item: SkippedItem) -> v1::LeftOut {
     v1::LeftOut {
-        what: item.what,
-        why: item.why,
+        what: item.name,
+        why: item.reason,
     }
 }
 
-fn found(found: Found) -> v1::FoundServer {
+fn encode_server(found: DiscoveredServer) -> v1::FoundServer {
     let addresses = found.addresses.into_iter().map(|address| v1::FoundAddress {
         ip: address.ip.to_string(),
         network: match address.kind {
@@ -46,34 +46,34 @@ fn found(found: Found) -> v1::FoundServer {
         port: found.port.map(u32::from),
         weight: found.weight.map(u32::from),
         zone: found.zone.unwrap_or_default(),
-        set_aside: found.condition == Condition::SetAside,
+        set_aside: found.readiness == Readiness::OutOfService,
         labels: found.labels.into_iter().collect(),
     }
 }
 
 /// Decodes the result of the Docker source of `node`. The inner error is the failure that the node reported.
-pub fn answer_of(report: Said, node: &str) -> Result<Result<Answer, SourceError>, BadFound> {
+pub fn decode_report(report: Said, node: &str) -> Result<Result<SourceResponse, SourceError>, InvalidContainerError> {
     let servers = match report {
         Said::Found(servers) => servers,
         Said::Error(reason) => {
             let what = format!("the Docker engine of {node}");
-            return Ok(Err(SourceError::Unreachable { what, why: reason }));
+            return Ok(Err(SourceError::Unreachable { what, reason }));
         }
     };
-    let decoded: Result<_, _> = servers.servers.into_iter().map(read).collect();
-    let left_out = servers.left_out.into_iter().map(|item| LeftOut {
-        what: item.what,
-        why: item.why,
+    let decoded: Result<_, _> = servers.servers.into_iter().map(decode_server).collect();
+    let left_out = servers.left_out.into_iter().map(|item| SkippedItem {
+        name: item.what,
+        reason: item.why,
     });
-    Ok(Ok(Answer {
-        found: decoded?,
-        left_out: left_out.collect(),
-        ..Answer::default()
+    Ok(Ok(SourceResponse {
+        servers: decoded?,
+        skipped: left_out.collect(),
+        ..SourceResponse::default()
     }))
 }
 
-fn read(server: v1::FoundServer) -> Result<Found, BadFound> {
-    let invalid = |field| BadFound {
+fn decode_server(server: v1::FoundServer) -> Result<DiscoveredServer, InvalidContainerError> {
+    let invalid = |field| InvalidContainerError {
         field,
         id: server.id.chars().take(80).collect(),
     };
@@ -90,14 +90,14 @@ fn read(server: v1::FoundServer) -> Result<Found, BadFound> {
         };
         addresses.push(Address { kind, ip });
     }
-    Ok(Found {
+    Ok(DiscoveredServer {
         addresses,
         port: to_u16("port", server.port)?,
         weight: to_u16("weight", server.weight)?,
         zone: Some(server.zone.clone()).filter(|zone| !zone.is_empty()),
-        condition: match server.set_aside {
-            true => Condition::SetAside,
-            false => Condition::InService,
+        readiness: match server.set_aside {
+            true => Readiness::OutOfService,
+            false => Readiness::InService,
         },
         labels: server.labels.clone().into_iter().collect(),
         id: server.id,
@@ -110,8 +110,8 @@ mod tests {
 
     #[test]
     fn report_round_trips() {
-        let answer = Answer {
-            found: vec![Found {
+        let answer = SourceResponse {
+            servers: vec![DiscoveredServer {
                 id: "web".into(),
                 addresses: vec![Address {
                     kind: AddressKind::Network("front".into()),
@@ -120,18 +120,18 @@ mod tests {
                 port: Some(80),
                 weight: None,
                 zone: Some("a".into()),
-                condition: Condition::SetAside,
+                readiness: Readiness::OutOfService,
                 labels: [("hafleet.backend".to_owned(), "app".to_owned())].into(),
             }],
-            left_out: vec![LeftOut {
-                what: "db".into(),
-                why: "it has no port".into(),
+            skipped: vec![SkippedItem {
+                name: "db".into(),
+                reason: "it has no port".into(),
             }],
-            ..Answer::default()
+            ..SourceResponse::default()
         };
-        let decoded = answer_of(said_of(Ok(answer.clone())), "n1").unwrap();
+        let decoded = decode_report(encode_report(Ok(answer.clone())), "n1").unwrap();
         assert_eq!(decoded, Ok(answer));
-        let error = answer_of(Said::Error("it is down".into()), "n1").unwrap();
+        let error = decode_report(Said::Error("it is down".into()), "n1").unwrap();
         let message = error.unwrap_err().to_string();
         assert!(
             message.contains("n1") && message.contains("it is down"),
@@ -144,7 +144,7 @@ mod tests {
         let decode = |server| {
             let servers = vec![server];
             let left_out = Vec::new();
-            answer_of(Said::Found(v1::FoundServers { servers, left_out }), "n1")
+            decode_report(Said::Found(v1::FoundServers { servers, left_out }), "n1")
         };
         let port = v1::FoundServer {
             port: Some(70_000),

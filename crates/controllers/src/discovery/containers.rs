@@ -7,18 +7,18 @@ use std::sync::Arc;
 
 use hafleet_cluster::{Cluster, View};
 use hafleet_discovery::docker::{DockerEngine, DockerSource};
-use hafleet_discovery::source::Reading;
-use hafleet_discovery::{Answers, Source as _, SourceSettings};
+use hafleet_discovery::source::SourceUpdate;
+use hafleet_discovery::{ResponseSender, Source as _, SourceSettings};
 use hafleet_model::{NodeId, Term};
-use hafleet_state::{Activation, Fleet, Outcome, Pace, Peer, Reconcile, Unanswered};
+use hafleet_state::{Activation, Fleet, Outcome, Schedule, Peer, Reconcile, PeerCallError};
 use tokio::sync::watch;
 use tokio_util::sync::{CancellationToken, DropGuard};
 
-use super::container_messages::said_of;
-use super::requests::{DiscoveryHandle, Request};
+use super::container_messages::encode_report;
+use super::requests::{DiscoveryHandle, DiscoveryRequest};
 
 /// Docker events wake the loop. A report that the leader did not accept is retried quickly.
-pub const PACE: Pace = Pace::every_ms(30_000).backoff_ms(200, 5_000);
+pub const SCHEDULE: Schedule = Schedule::every_ms(30_000).backoff_ms(200, 5_000);
 
 /// Watches the local Docker engine and sends each result to the leader.
 pub struct ContainersLoop {
@@ -26,9 +26,9 @@ pub struct ContainersLoop {
     cluster: Cluster,
     handle: DiscoveryHandle,
     view: watch::Receiver<Arc<View>>,
-    said: watch::Receiver<Option<Reading>>,
+    readings: watch::Receiver<Option<SourceUpdate>>,
     /// The recipient and the sequence number of the last delivered reading.
-    told: Option<(Leader, u64)>,
+    last_sent: Option<(Leader, u64)>,
     /// Stops the Docker source when dropped.
     _stop: DropGuard,
 }
@@ -40,7 +40,7 @@ impl ContainersLoop {
     /// Starts watching `engine`. Must be called within a tokio runtime.
     pub fn new(fleet: &Fleet, handle: DiscoveryHandle, engine: DockerEngine) -> Self {
         let stop = CancellationToken::new();
-        let (sender, readings) = Answers::new(stop.clone());
+        let (sender, readings) = ResponseSender::new(stop.clone());
         let source = DockerSource::new(engine, SourceSettings::default());
         tokio::spawn(Box::new(source).run(sender));
         Self {
@@ -48,8 +48,8 @@ impl ContainersLoop {
             view: fleet.cluster.view(),
             cluster: fleet.cluster.clone(),
             handle,
-            said: readings,
-            told: None,
+            readings,
+            last_sent: None,
             _stop: stop.drop_guard(),
         }
     }
@@ -64,7 +64,7 @@ impl Reconcile for ContainersLoop {
     const NAME: &'static str = "containers";
 
     async fn changed(&mut self) {
-        let last_leader = self.told.as_ref().map(|(leader, _)| leader);
+        let last_leader = self.last_sent.as_ref().map(|(leader, _)| leader);
         let view = &mut self.view;
         let leader_changed = async {
             while view.changed().await.is_ok() {
@@ -76,40 +76,40 @@ impl Reconcile for ContainersLoop {
         };
         tokio::select! {
             () = leader_changed => {}
-            Ok(()) = self.said.changed() => {}
+            Ok(()) = self.readings.changed() => {}
             else => std::future::pending().await,
         }
     }
 
     async fn reconcile(&mut self, _: Activation) -> Outcome {
         let leader = leader(&self.view.borrow_and_update());
-        let reading = self.said.borrow_and_update().clone();
+        let reading = self.readings.borrow_and_update().clone();
         let Some(leader) = leader else {
-            return Outcome::Inert("there is no leader");
+            return Outcome::Idle("there is no leader");
         };
         let Some(reading) = reading else {
-            return Outcome::Inert("no response from the Docker engine yet");
+            return Outcome::Idle("no response from the Docker engine yet");
         };
         let delivery = (leader, reading.count);
-        if self.told.as_ref() == Some(&delivery) {
+        if self.last_sent.as_ref() == Some(&delivery) {
             return Outcome::Done;
         }
         let (leader, _) = &delivery.0;
         if *leader == self.node {
             let (node, result) = (self.node.clone(), reading.result);
-            self.handle.ask(Request::Publish { node, result });
+            self.handle.send(DiscoveryRequest::Publish { node, result });
         } else {
-            let result = match Peer::to(&self.cluster, leader) {
-                Ok(peer) => peer.publish(said_of(reading.result)).await,
-                Err(failure) => Err(Unanswered::Final(failure)),
+            let result = match Peer::new(&self.cluster, leader) {
+                Ok(peer) => peer.publish(encode_report(reading.result)).await,
+                Err(failure) => Err(PeerCallError::Final(failure)),
             };
             match result {
                 Ok(()) => {}
-                Err(Unanswered::NotSent(reason)) => return Outcome::Failed(reason),
-                Err(Unanswered::Final(failure)) => return Outcome::Failed(failure.to_string()),
+                Err(PeerCallError::Retryable(reason)) => return Outcome::Failed(reason),
+                Err(PeerCallError::Final(failure)) => return Outcome::Failed(failure.to_string()),
             }
         }
-        self.told = Some(delivery);
+        self.last_sent = Some(delivery);
         Outcome::Done
     }
 }

@@ -7,21 +7,21 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use futures_util::future::OptionFuture;
-use hafleet_api::call::Intent;
+use hafleet_api::call::WriteIntent;
 use hafleet_api::v1;
 use hafleet_cluster::View;
-use hafleet_dataplane::agents;
-use hafleet_discovery::{Engine, Judgement, Launch};
-use hafleet_haproxy::elb::places::{Misplaced, misplaced};
-use hafleet_model::report::MachineTrouble;
+use hafleet_dataplane::agent_ports;
+use hafleet_discovery::{Engine, Evaluation, SourceFactory};
+use hafleet_haproxy::elb::instances::{InvalidInstance, invalid_instances};
+use hafleet_model::report::NodeCondition;
 use hafleet_model::secrets::CertificateName;
 use hafleet_model::{AgentPorts, Document, DocumentKind, Endpoints, Header, NodeId, Term};
-use hafleet_state::{Fleet, LeaderTask, Outcome, Pace, is_same, watch_for, without};
+use hafleet_state::{Fleet, LeaderTask, Outcome, Schedule, endpoints_equivalent, watch_for, revert_services_missing_certs};
 use parking_lot::Mutex;
 use tokio::sync::{oneshot, watch};
 
-use super::requests::{Confirmed, DiscoveryHandle, Request, Unconfirmed};
-use super::status::{address_conditions, source_conditions, sources_of};
+use super::requests::{Approval, DiscoveryHandle, DiscoveryRequest, ApprovalError};
+use super::status::{address_conditions, source_conditions, list_response};
 use super::term_state::{TermState, inaccessible_sources};
 use crate::certificates::writer::{CertificateChange, CertificateWriter};
 use crate::conditions::ConditionReporter;
@@ -29,13 +29,13 @@ use crate::fitness::Fitness;
 use crate::fitness::resources::ResourceKind;
 
 /// Sources wake the task, so the timer is only a fallback. A failed write is retried quickly.
-pub const PACE: Pace = Pace::every_ms(5_000).backoff_ms(500, 10_000);
+pub const SCHEDULE: Schedule = Schedule::every_ms(5_000).backoff_ms(500, 10_000);
 
-const CONDITIONS: &[MachineTrouble] = &[
-    MachineTrouble::Sources,
-    MachineTrouble::Held,
-    MachineTrouble::Refused,
-    MachineTrouble::Loopback,
+const CONDITIONS: &[NodeCondition] = &[
+    NodeCondition::Sources,
+    NodeCondition::Held,
+    NodeCondition::Refused,
+    NodeCondition::Loopback,
 ];
 
 /// The leader task for service discovery.
@@ -44,22 +44,22 @@ pub struct DiscoveryController {
     fitness: Fitness,
     certificates: CertificateWriter,
     handle: DiscoveryHandle,
-    launch: Arc<dyn Launch>,
+    launch: Arc<dyn SourceFactory>,
     view: watch::Receiver<Arc<View>>,
     spec: watch::Receiver<Option<Arc<Document>>>,
     endpoints: watch::Receiver<Option<Arc<Document>>>,
     /// Watched because the overrides hold the canary spec.
     overrides: watch::Receiver<Option<Arc<Document>>>,
     /// The membership at the start of the last iteration.
-    seen: Option<Standing>,
-    lead: Option<TermState>,
-    troubles: ConditionReporter,
+    membership: Option<MembershipSnapshot>,
+    term_state: Option<TermState>,
+    conditions: ConditionReporter,
 }
 
 /// An approval whose caller is waiting for the endpoints to be written.
-struct Waiting {
-    gone: Vec<String>,
-    reply: oneshot::Sender<Result<Confirmed, Unconfirmed>>,
+struct PendingApproval {
+    removed: Vec<String>,
+    reply: oneshot::Sender<Result<Approval, ApprovalError>>,
 }
 
 impl DiscoveryController {
@@ -68,7 +68,7 @@ impl DiscoveryController {
         certificates: CertificateWriter,
         handle: DiscoveryHandle,
         fitness: Fitness,
-        launch: Arc<dyn Launch>,
+        launch: Arc<dyn SourceFactory>,
     ) -> Self {
         let cluster = &certificates.fleet.cluster;
         Self {
@@ -77,9 +77,9 @@ impl DiscoveryController {
             spec: cluster.document(DocumentKind::Spec),
             endpoints: cluster.document(DocumentKind::Endpoints),
             overrides: cluster.document(DocumentKind::Overrides),
-            seen: None,
-            lead: None,
-            troubles: ConditionReporter::new(cluster, CONDITIONS),
+            membership: None,
+            term_state: None,
+            conditions: ConditionReporter::new(cluster, CONDITIONS),
             fleet: certificates.fleet.clone(),
             fitness,
             certificates,
@@ -89,31 +89,31 @@ impl DiscoveryController {
 
     /// Creates the engine for `term` if necessary, and configures it with the current spec.
     fn prepare(&mut self, term: Term) -> Result<(), String> {
-        if self.lead.as_ref().is_none_or(|term_state| term_state.term != term) {
+        if self.term_state.as_ref().is_none_or(|term_state| term_state.term != term) {
             let name = self.fleet.name.as_str();
-            self.lead = Some(TermState::new(name, term, Arc::clone(&self.launch)));
+            self.term_state = Some(TermState::new(name, term, Arc::clone(&self.launch)));
         }
         let document = self.spec.borrow_and_update().clone();
-        let (Some(term_state), Some(document)) = (&mut self.lead, document) else {
+        let (Some(term_state), Some(document)) = (&mut self.term_state, document) else {
             return Ok(());
         };
         let candidate = self.fleet.rollout();
         let candidate = candidate.as_ref().map(|(_, text)| text.as_str());
-        term_state.follow(&document, candidate, &self.fleet.specs)
+        term_state.configure(&document, candidate, &self.fleet.specs)
     }
 
     /// Handles the queued requests. Returns the approvals that wait for a write, and the author of the last one.
-    fn serve(&mut self) -> (Vec<Waiting>, Option<String>) {
+    fn handle_requests(&mut self) -> (Vec<PendingApproval>, Option<String>) {
         let (mut pending, mut approver) = (Vec::new(), None);
-        let Some(term_state) = &mut self.lead else {
+        let Some(term_state) = &mut self.term_state else {
             return (pending, approver);
         };
-        for request in self.handle.take() {
+        for request in self.handle.take_requests() {
             match request {
-                Request::Publish { node, result } => {
+                DiscoveryRequest::Publish { node, result } => {
                     term_state.publish(node, result);
                 }
-                Request::Confirm {
+                DiscoveryRequest::Confirm {
                     backend,
                     expected,
                     author,
@@ -121,7 +121,7 @@ impl DiscoveryController {
                 } => match term_state.confirm(&backend, &expected) {
                     Ok(removed) => {
                         tracing::info!(backend, author, gone = ?removed, "removals of servers were approved");
-                        pending.push(Waiting { gone: removed, reply });
+                        pending.push(PendingApproval { removed, reply });
                         approver = Some(author);
                     }
                     Err(error) => drop(reply.send(Err(error))),
@@ -132,21 +132,21 @@ impl DiscoveryController {
     }
 
     /// Stores the certificates that the sources found, then writes the endpoints. Returns the newest revision.
-    async fn follow(&mut self, author: &str) -> Result<Option<Header>, String> {
+    async fn write_endpoints(&mut self, author: &str) -> Result<Option<Header>, String> {
         let (writer, own_author) = (self.certificates.clone(), self.author());
         let certificate_error = Mutex::new(None);
         let (writer, own_author, certificate_error) = (&writer, &own_author, &certificate_error);
         let written = writer.fleet.endpoints.rewrite(author, |newest| {
-            let decision = self.decide(&newest.found.endpoints);
+            let decision = self.decide(&newest.readable.endpoints);
             async move {
-                let (decision, current) = (decision?, &newest.found.endpoints);
-                let stored = keep_certificates(writer, own_author, &decision).await;
+                let (decision, current) = (decision?, &newest.readable.endpoints);
+                let stored = store_certificates(writer, own_author, &decision).await;
                 let desired = match &stored {
                     Ok(()) => decision.endpoints,
-                    Err((missing, _)) => without(decision.endpoints, missing, current),
+                    Err((missing, _)) => revert_services_missing_certs(decision.endpoints, missing, current),
                 };
                 *certificate_error.lock() = stored.err().map(|(_, reason)| reason);
-                (newest.problem.is_some() || !is_same(current, &desired)).then_some(desired)
+                (newest.error.is_some() || !endpoints_equivalent(current, &desired)).then_some(desired)
             }
         });
         let written = written.await?;
@@ -158,41 +158,41 @@ impl DiscoveryController {
     }
 
     /// Computes the next endpoints from `current`, and publishes the status of the sources.
-    fn decide(&mut self, current: &Endpoints) -> Option<Judgement> {
-        let term_state = self.lead.as_mut()?;
-        if let Some(Standing { members, agents }) = &self.seen {
-            term_state.forget_strangers(current, members);
+    fn decide(&mut self, current: &Endpoints) -> Option<Evaluation> {
+        let term_state = self.term_state.as_mut()?;
+        if let Some(MembershipSnapshot { members, agents }) = &self.membership {
+            term_state.forget_former_members(current, members);
             term_state.engine.set_agents(agents.clone());
         }
-        let decision = term_state.engine.decide(current).clone();
-        self.show();
+        let decision = term_state.engine.evaluate(current).clone();
+        self.publish_status();
         Some(decision)
     }
 
-    fn show(&mut self) {
-        let status = self.lead.as_ref().map(|term_state| term_state.engine.status());
+    fn publish_status(&mut self) {
+        let status = self.term_state.as_ref().map(|term_state| term_state.engine.status());
         let status = status.unwrap_or_default();
         self.fitness
             .set_inaccessible(ResourceKind::Source, inaccessible_sources(&status));
         let mut conditions = source_conditions(&status);
-        conditions.extend(address_conditions(&status, &self.misplaced()));
-        self.troubles.tell(&conditions);
-        let sources = sources_of(status);
-        self.handle.show(Some(v1::ListSourcesResponse {
+        conditions.extend(address_conditions(&status, &self.misplaced_instances()));
+        self.conditions.update(&conditions);
+        let sources = list_response(status);
+        self.handle.set_status(Some(v1::ListSourcesResponse {
             leader: self.fleet.node.to_string(),
             ..sources
         }));
     }
 
     /// Returns the ELB instances whose addresses are unknown or not allowed for registered servers.
-    fn misplaced(&self) -> Vec<Misplaced> {
+    fn misplaced_instances(&self) -> Vec<InvalidInstance> {
         let Some(spec) = self.fleet.specs.newest() else {
             return Vec::new();
         };
         let known = self.certificates.renderer.resolver.known();
-        misplaced(
+        invalid_instances(
             &spec.spec,
-            &self.fleet.endpoints.newest().found.endpoints,
+            &self.fleet.endpoints.newest().readable.endpoints,
             &known,
         )
     }
@@ -206,14 +206,14 @@ impl LeaderTask for DiscoveryController {
     const NAME: &'static str = "discovery";
 
     async fn changed(&mut self) {
-        let engine = self.lead.as_ref().map(|term_state| &term_state.engine);
+        let engine = self.term_state.as_ref().map(|term_state| &term_state.engine);
         let engine_changed = OptionFuture::from(engine.map(Engine::changed));
-        let membership = &self.seen;
-        let membership_changed = |view: &Arc<View>| Some(Standing::of(view)) != *membership;
+        let membership = &self.membership;
+        let membership_changed = |view: &Arc<View>| Some(MembershipSnapshot::from_view(view)) != *membership;
         tokio::select! {
             Some(()) = engine_changed => {}
             () = watch_for(&mut self.view, membership_changed) => {}
-            () = self.handle.asked() => {}
+            () = self.handle.notified() => {}
             Ok(()) = self.spec.changed() => {}
             Ok(()) = self.endpoints.changed() => {}
             Ok(()) = self.overrides.changed() => {}
@@ -224,27 +224,27 @@ impl LeaderTask for DiscoveryController {
     fn observe(&mut self, view: &View) {
         self.endpoints.mark_unchanged();
         self.overrides.mark_unchanged();
-        self.seen = Some(Standing::of(view));
+        self.membership = Some(MembershipSnapshot::from_view(view));
     }
 
     async fn lead(&mut self, term: Term, _: &View) -> Outcome {
         if let Err(error) = self.prepare(term) {
             return Outcome::Failed(error);
         }
-        let (pending, approver) = self.serve();
-        if self.lead.as_ref().is_none_or(|term_state| term_state.spec.is_none()) {
-            self.show();
-            return Outcome::Inert("the fleet has no spec yet");
+        let (pending, approver) = self.handle_requests();
+        if self.term_state.as_ref().is_none_or(|term_state| term_state.spec.is_none()) {
+            self.publish_status();
+            return Outcome::Idle("the fleet has no spec yet");
         }
         let author = approver.unwrap_or_else(|| self.author());
-        let result = self.follow(&author).await;
-        for Waiting { gone: removed, reply } in pending {
+        let result = self.write_endpoints(&author).await;
+        for PendingApproval { removed, reply } in pending {
             let _ = reply.send(match &result {
-                Ok(header) => Ok(Confirmed {
-                    gone: removed,
+                Ok(header) => Ok(Approval {
+                    removed,
                     header: header.clone(),
                 }),
-                Err(error) => Err(Unconfirmed::Unwritten(error.clone())),
+                Err(error) => Err(ApprovalError::WriteFailed(error.clone())),
             });
         }
         match result {
@@ -254,28 +254,28 @@ impl LeaderTask for DiscoveryController {
     }
 
     fn step_down(&mut self) {
-        self.lead = None;
+        self.term_state = None;
         self.fitness
             .set_inaccessible(ResourceKind::Source, BTreeMap::new());
-        self.troubles.tell(&BTreeMap::new());
+        self.conditions.update(&BTreeMap::new());
         self.handle.close();
     }
 }
 
 /// The part of the cluster view that affects discovery.
 #[derive(Debug, Clone, PartialEq, Eq)]
-struct Standing {
+struct MembershipSnapshot {
     members: BTreeSet<NodeId>,
     /// The ports on which the members' agents listen.
     agents: AgentPorts,
 }
 
-impl Standing {
-    fn of(view: &View) -> Self {
+impl MembershipSnapshot {
+    fn from_view(view: &View) -> Self {
         let members = view.members.iter().map(|member| member.report.id.clone());
         Self {
             members: members.collect(),
-            agents: agents(view),
+            agents: agent_ports(view),
         }
     }
 }
@@ -283,15 +283,15 @@ impl Standing {
 /// Stores the new or changed certificates of discovered services in the fleet's secrets.
 ///
 /// On failure, returns the names of the certificates that were not stored, and the reasons.
-async fn keep_certificates(
+async fn store_certificates(
     writer: &CertificateWriter,
     author: &str,
-    decision: &Judgement,
+    decision: &Evaluation,
 ) -> Result<(), (BTreeSet<CertificateName>, String)> {
     if decision.certificates.is_empty() {
         return Ok(());
     }
-    let secrets = writer.fleet.secrets.open().unwrap_or_default();
+    let secrets = writer.fleet.secrets.decrypt_newest().unwrap_or_default();
     let (mut missing, mut reasons) = (BTreeSet::new(), Vec::new());
     for (name, pem) in &decision.certificates {
         if secrets.get(name) == Some(pem) {
@@ -301,7 +301,7 @@ async fn keep_certificates(
             pem: pem.clone(),
             allow_expired: false,
         };
-        let intent = Intent::new(author.to_owned(), String::new(), false);
+        let intent = WriteIntent::new(author.to_owned(), String::new(), false);
         if let Err(failure) = writer.write(name, &change, &intent).await {
             reasons.push(format!("certificate {name}: {failure}"));
             missing.insert(name.clone());

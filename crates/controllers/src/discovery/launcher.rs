@@ -4,29 +4,29 @@ use std::collections::BTreeSet;
 use std::fmt;
 use std::sync::Arc;
 
-use hafleet_aws::{AskEc2, ConnectEc2, Ec2Settings};
+use hafleet_aws::{Ec2Api, Ec2Factory, Ec2Settings};
 use hafleet_discovery::dns::DnsSource;
 use hafleet_discovery::ec2::Ec2Source;
 use hafleet_discovery::etcd::{Etcd, EtcdSettings};
 use hafleet_discovery::file::FileSource;
-use hafleet_discovery::services::Certificates;
-use hafleet_discovery::{Launch, Query, Source, SourceError, SourceSettings};
+use hafleet_discovery::services::CertificateStore;
+use hafleet_discovery::{SourceFactory, Query, Source, SourceError, SourceSettings};
 use hafleet_identity::Bundle;
-use hafleet_model::Stamp;
+use hafleet_model::RevisionId;
 use hafleet_model::secrets::{CertificateName, Confidential};
 use hafleet_state::SecretStore;
 use parking_lot::Mutex;
 
 /// The factory for discovery sources, which holds the clients that they share.
 pub struct Launcher {
-    ec2: Arc<dyn AskEc2>,
+    ec2: Arc<dyn Ec2Api>,
     etcd: Etcd,
     certificates: Arc<FleetCertificates>,
 }
 
 impl Launcher {
     /// Creates the launcher with this agent's credentials.
-    pub fn new(ec2: ConnectEc2, etcd: EtcdSettings, certificates: SecretStore) -> Self {
+    pub fn new(ec2: Ec2Factory, etcd: EtcdSettings, certificates: SecretStore) -> Self {
         Self {
             ec2: ec2(Ec2Settings::default()),
             etcd: Etcd::new(etcd),
@@ -35,8 +35,8 @@ impl Launcher {
     }
 }
 
-impl Launch for Launcher {
-    fn source(
+impl SourceFactory for Launcher {
+    fn create_source(
         &self,
         query: &Query,
         settings: SourceSettings,
@@ -56,7 +56,7 @@ impl Launch for Launcher {
             Query::Docker => {
                 return Err(SourceError::Unconfigured {
                     what: query.to_string(),
-                    why: "every node reports its own containers, so the leader does not poll Docker"
+                    reason: "every node reports its own containers, so the leader does not poll Docker"
                         .to_owned(),
                 });
             }
@@ -68,7 +68,7 @@ impl Launch for Launcher {
 struct FleetCertificates {
     cache: SecretStore,
     /// The certificate names, cached for one revision of the secrets.
-    names: Mutex<(Option<Stamp>, BTreeSet<CertificateName>)>,
+    names: Mutex<(Option<RevisionId>, BTreeSet<CertificateName>)>,
 }
 
 impl FleetCertificates {
@@ -86,18 +86,18 @@ impl fmt::Debug for FleetCertificates {
     }
 }
 
-impl Certificates for FleetCertificates {
-    fn read(&self, pem: &Confidential) -> Result<Confidential, String> {
+impl CertificateStore for FleetCertificates {
+    fn validate(&self, pem: &Confidential) -> Result<Confidential, String> {
         let bundle = Bundle::read([pem.expose()]).map_err(|error| error.to_string())?;
-        let validity = bundle.check_time(jiff::Timestamp::now());
+        let validity = bundle.check_validity(jiff::Timestamp::now());
         validity.map_err(|error| error.to_string())?;
         Ok(bundle.pem().clone())
     }
 
-    fn has(&self, name: &CertificateName) -> bool {
+    fn contains(&self, name: &CertificateName) -> bool {
         let mut names = self.names.lock();
         let document = self.cache.document();
-        let revision_id = document.as_ref().map(|document| document.stamp());
+        let revision_id = document.as_ref().map(|document| document.revision_id());
         if names.0 != revision_id {
             let Ok(secrets) = self.cache.vault.read(document.as_deref()) else {
                 return false;

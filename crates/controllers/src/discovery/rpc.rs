@@ -2,14 +2,14 @@
 
 use std::time::Duration;
 
-use hafleet_api::call::{Answer, author, calling_node, note, required};
+use hafleet_api::call::{RpcResult, author, calling_node, audit_context, required};
 use hafleet_api::{Failure, v1};
 use hafleet_state::Fleet;
 use tonic::{Request, Response};
 
-use super::container_messages::answer_of;
-use super::requests::{Confirmed, DiscoveryHandle, Request as QueuedRequest, Unconfirmed};
-use crate::task_handle::has_just_begun;
+use super::container_messages::decode_report;
+use super::requests::{Approval, DiscoveryHandle, DiscoveryRequest as QueuedRequest, ApprovalError};
+use crate::task_handle::leader_not_ready;
 
 /// How long to wait for an approval to be written.
 const CONFIRM_TIMEOUT: Duration = Duration::from_secs(10);
@@ -19,9 +19,9 @@ pub async fn list(
     fleet: &Fleet,
     discovery: &DiscoveryHandle,
     _: Request<v1::ListSourcesRequest>,
-) -> Answer<v1::ListSourcesResponse> {
-    fleet.expect_leader()?;
-    let sources = discovery.status().ok_or_else(has_just_begun)?;
+) -> RpcResult<v1::ListSourcesResponse> {
+    fleet.require_leader()?;
+    let sources = discovery.status().ok_or_else(leader_not_ready)?;
     let newest = fleet.endpoints.document();
     Ok(Response::new(v1::ListSourcesResponse {
         endpoints: newest.map(|document| document.header().clone().into()),
@@ -34,11 +34,11 @@ pub async fn confirm(
     fleet: &Fleet,
     discovery: &DiscoveryHandle,
     request: Request<v1::ConfirmEndpointsRequest>,
-) -> Answer<v1::ConfirmEndpointsResponse> {
+) -> RpcResult<v1::ConfirmEndpointsResponse> {
     let author = author(&request)?;
-    note(&request).about(request.get_ref().backend.as_str());
+    audit_context(&request).set_subject(request.get_ref().backend.as_str());
     let backend: String = required("backend", &request.get_ref().backend)?;
-    fleet.expect_leader()?;
+    fleet.require_leader()?;
     let expected = request.into_inner().expected;
     let confirm = discovery.confirm(backend.clone(), expected, author);
     let confirmed = tokio::time::timeout(CONFIRM_TIMEOUT, confirm).await;
@@ -47,15 +47,15 @@ pub async fn confirm(
         Failure::TimedOut(message.to_owned())
     };
     let confirmed = confirmed.map_err(timed_out)?.map_err(|error| match error {
-        Unconfirmed::NotLeading => has_just_begun(),
-        Unconfirmed::UnknownBackend { known } => unknown(&backend, &known),
-        Unconfirmed::Changed { going: removals } => Failure::invalid("expected", format!(
+        ApprovalError::NotLeader => leader_not_ready(),
+        ApprovalError::UnknownBackend { known } => unknown_backend(&backend, &known),
+        ApprovalError::Changed { removals } => Failure::invalid("expected", format!(
                 "the held removals have changed: {removals} servers of {backend} would now be removed; \
                  check `hafleet source list` again"
             )),
-        Unconfirmed::Unwritten(reason) => Failure::Internal(reason),
+        ApprovalError::WriteFailed(reason) => Failure::Internal(reason),
     });
-    let Confirmed { gone: removed, header } = confirmed?;
+    let Approval { removed, header } = confirmed?;
     Ok(Response::new(v1::ConfirmEndpointsResponse {
         gone: removed,
         endpoints: header.map(Into::into),
@@ -67,20 +67,20 @@ pub async fn publish(
     fleet: &Fleet,
     discovery: &DiscoveryHandle,
     request: Request<v1::PublishFoundRequest>,
-) -> Answer<v1::PublishFoundResponse> {
+) -> RpcResult<v1::PublishFoundResponse> {
     let node = calling_node(&request)?;
     let report = request
         .into_inner()
         .said
         .ok_or(Failure::invalid("said", "it is missing"))?;
-    fleet.expect_leader()?;
-    let result = answer_of(report, node.as_str())
+    fleet.require_leader()?;
+    let result = decode_report(report, node.as_str())
         .map_err(|error| Failure::invalid("found", error.to_string()))?;
-    discovery.ask(QueuedRequest::Publish { node, result });
+    discovery.send(QueuedRequest::Publish { node, result });
     Ok(Response::new(v1::PublishFoundResponse {}))
 }
 
-fn unknown(backend: &str, known: &[String]) -> Failure {
+fn unknown_backend(backend: &str, known: &[String]) -> Failure {
     let problem = match known {
         [] => format!("{backend:?} has no sources, nor does any other backend"),
         known => format!(

@@ -4,17 +4,17 @@ use std::collections::BTreeMap;
 
 use hafleet_api::convert::timestamp;
 use hafleet_api::v1;
-use hafleet_discovery::guard::{Held, Reason};
+use hafleet_discovery::guard::{DeferredRemoval, DeferralReason};
 use hafleet_discovery::{BackendState, BackendStatus, SourceStatus, Status};
-use hafleet_haproxy::elb::places::{Misplaced, PlaceFault};
+use hafleet_haproxy::elb::instances::{InvalidInstance, InstanceAddressError};
 use hafleet_kit::abridged;
-use hafleet_model::report::MachineTrouble;
+use hafleet_model::report::NodeCondition;
 use tokio::time::Instant;
 
-use super::container_messages::left_out;
+use super::container_messages::encode_skipped;
 
 /// Builds the response that `hafleet source list` displays.
-pub(super) fn sources_of(status: Status) -> v1::ListSourcesResponse {
+pub(super) fn list_response(status: Status) -> v1::ListSourcesResponse {
     let clock = Clock::now();
     let backends = status.backends.into_iter();
     v1::ListSourcesResponse {
@@ -23,9 +23,9 @@ pub(super) fn sources_of(status: Status) -> v1::ListSourcesResponse {
         sources: status
             .sources
             .into_iter()
-            .map(|source| clock.source(source))
+            .map(|source| clock.source_message(source))
             .collect(),
-        backends: backends.map(backend).collect(),
+        backends: backends.map(backend_message).collect(),
     }
 }
 
@@ -43,7 +43,7 @@ impl Clock {
         }
     }
 
-    fn at(&self, instant: Instant) -> pbjson_types::Timestamp {
+    fn to_timestamp(&self, instant: Instant) -> pbjson_types::Timestamp {
         let age_ms = self.now.saturating_duration_since(instant).as_millis();
         timestamp(
             self.now_ms
@@ -51,16 +51,16 @@ impl Clock {
         )
     }
 
-    fn source(&self, source: SourceStatus) -> v1::SourceStatus {
+    fn source_message(&self, source: SourceStatus) -> v1::SourceStatus {
         let node_id = match source.kind {
             "docker" => source.name.trim_start_matches("docker ").to_owned(),
             _ => String::new(),
         };
         let change = source.change.map(|change| v1::SourceChange {
-            at: Some(self.at(change.at)),
-            added: count(change.added),
-            removed: count(change.removed),
-            altered: count(change.altered),
+            at: Some(self.to_timestamp(change.at)),
+            added: saturating_u32(change.added),
+            removed: saturating_u32(change.removed),
+            altered: saturating_u32(change.modified),
         });
         let (failing_since, error) = source.error.unzip();
         v1::SourceStatus {
@@ -68,54 +68,54 @@ impl Clock {
             kind: source.kind.to_owned(),
             backends: source.backends.into_iter().collect(),
             node_id,
-            answered_at: source.answered.map(|at| self.at(at)),
-            found: count(source.found),
+            answered_at: source.responded_at.map(|at| self.to_timestamp(at)),
+            found: saturating_u32(source.item_count),
             change,
             error: error.map(|error| error.to_string()).unwrap_or_default(),
-            failing_since: failing_since.map(|since| self.at(since)),
-            left_out: source.left_out.into_iter().map(left_out).collect(),
+            failing_since: failing_since.map(|since| self.to_timestamp(since)),
+            left_out: source.skipped.into_iter().map(encode_skipped).collect(),
             warnings: source.warnings.into_iter().collect(),
         }
     }
 }
 
-fn backend(status: BackendStatus) -> v1::BackendStatus {
+fn backend_message(status: BackendStatus) -> v1::BackendStatus {
     let (waiting, held) = match status.state {
-        BackendState::Followed => (String::new(), None),
+        BackendState::InSync => (String::new(), None),
         BackendState::Waiting(sources) => {
             let message = format!("no response yet from {}", sources.join(", "));
             (message, None)
         }
-        BackendState::Held(held) => (String::new(), Some(held_back(held))),
+        BackendState::Deferred(held) => (String::new(), Some(held_message(held))),
     };
     v1::BackendStatus {
         backend: status.name,
-        servers: count(status.servers),
+        servers: saturating_u32(status.servers),
         waiting,
         held,
     }
 }
 
-fn held_back(held: Held<String>) -> v1::HeldBack {
+fn held_message(held: DeferredRemoval<String>) -> v1::HeldBack {
     let reason = match held.reason {
-        Reason::Empty => "all servers would be removed at once".to_owned(),
-        Reason::Shrink { going, of } => format!("{going} of {of} servers would be removed at once"),
-        Reason::Flapping => "servers are flapping".to_owned(),
+        DeferralReason::Empty => "all servers would be removed at once".to_owned(),
+        DeferralReason::Shrink { removed: going, total: of } => format!("{going} of {of} servers would be removed at once"),
+        DeferralReason::Flapping => "servers are flapping".to_owned(),
     };
     v1::HeldBack {
         reason,
-        going: held.going.into_iter().collect(),
-        seen: held.seen,
-        needed: held.needed,
+        going: held.items.into_iter().collect(),
+        seen: held.polls,
+        needed: held.required_polls,
     }
 }
 
-fn count(number: usize) -> u32 {
+fn saturating_u32(number: usize) -> u32 {
     u32::try_from(number).unwrap_or(u32::MAX)
 }
 
 /// Returns the conditions for failing sources and held removals.
-pub(crate) fn source_conditions(status: &Status) -> BTreeMap<MachineTrouble, String> {
+pub(crate) fn source_conditions(status: &Status) -> BTreeMap<NodeCondition, String> {
     let failing = || {
         let sources = status.sources.iter();
         sources.filter(|source| source.error.is_some())
@@ -129,8 +129,8 @@ pub(crate) fn source_conditions(status: &Status) -> BTreeMap<MachineTrouble, Str
         .backends
         .iter()
         .filter_map(|backend| match &backend.state {
-            BackendState::Held(held) => Some((backend.name.as_str(), held.going.len())),
-            BackendState::Followed | BackendState::Waiting(_) => None,
+            BackendState::Deferred(held) => Some((backend.name.as_str(), held.items.len())),
+            BackendState::InSync | BackendState::Waiting(_) => None,
         });
     let held: Vec<_> = held.collect();
     let removals: usize = held.iter().map(|(_, removals)| removals).sum();
@@ -139,8 +139,8 @@ pub(crate) fn source_conditions(status: &Status) -> BTreeMap<MachineTrouble, Str
         format!("{names}: {removals} would be removed at once")
     });
     let kinds = [
-        (MachineTrouble::Sources, sources),
-        (MachineTrouble::Held, held),
+        (NodeCondition::Sources, sources),
+        (NodeCondition::Held, held),
     ];
     let kinds = kinds.into_iter();
     kinds
@@ -151,26 +151,26 @@ pub(crate) fn source_conditions(status: &Status) -> BTreeMap<MachineTrouble, Str
 /// Returns the conditions for discovered servers and ELB instances whose addresses are rejected or on loopback.
 pub(crate) fn address_conditions(
     status: &Status,
-    misplaced: &[Misplaced],
-) -> BTreeMap<MachineTrouble, String> {
+    misplaced: &[InvalidInstance],
+) -> BTreeMap<NodeCondition, String> {
     let mut by_kind = BTreeMap::<_, Vec<_>>::new();
     let discovered = [
-        (MachineTrouble::Refused, &status.refused),
-        (MachineTrouble::Loopback, &status.on_loopback),
+        (NodeCondition::Refused, &status.rejected),
+        (NodeCondition::Loopback, &status.on_loopback),
     ];
     for (kind, servers) in discovered {
         let entries = servers
             .iter()
-            .map(|server| (server.what.clone(), server.why.clone()));
+            .map(|server| (server.name.clone(), server.reason.clone()));
         by_kind.entry(kind).or_default().extend(entries);
     }
     for instance in misplaced {
-        let kind = match instance.fault {
-            PlaceFault::Loopback(_) => MachineTrouble::Loopback,
-            PlaceFault::Closed(_) | PlaceFault::Unknown => MachineTrouble::Refused,
+        let kind = match instance.error {
+            InstanceAddressError::Loopback(_) => NodeCondition::Loopback,
+            InstanceAddressError::Forbidden(_) | InstanceAddressError::Unresolved => NodeCondition::Refused,
         };
         let name = format!("{} of {}", instance.instance, instance.balancer);
-        let entry = (name, instance.fault.to_string());
+        let entry = (name, instance.error.to_string());
         by_kind.entry(kind).or_default().push(entry);
     }
     let conditions = by_kind.into_iter().filter_map(|(kind, servers)| {

@@ -3,13 +3,13 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
-use hafleet_discovery::{Answer, BackendState, Engine, Launch, SourceError, Status};
+use hafleet_discovery::{SourceResponse, BackendState, Engine, SourceFactory, SourceError, Status};
 use hafleet_haproxy::elb;
-use hafleet_model::{Digest, Document, Endpoints, NodeId, Spec, Stamp, Term};
+use hafleet_model::{Digest, Document, Endpoints, NodeId, Spec, RevisionId, Term};
 use hafleet_state::SpecCache;
 
-use super::requests::Unconfirmed;
-use crate::fitness::rule::Inability;
+use super::requests::ApprovalError;
+use crate::fitness::rule::JobFault;
 
 /// The kind of source that depends on the node's own credentials.
 const EC2: &str = "ec2";
@@ -19,7 +19,7 @@ pub(super) struct TermState {
     pub(super) term: Term,
     pub(super) engine: Engine,
     /// The revision of the spec that the engine is configured with.
-    pub(super) spec: Option<Stamp>,
+    pub(super) spec: Option<RevisionId>,
     /// The digest of the canary spec, whose sources the engine also polls.
     candidate: Option<Digest>,
     /// The former members whose containers have been removed from the engine.
@@ -27,7 +27,7 @@ pub(super) struct TermState {
 }
 
 impl TermState {
-    pub(super) fn new(fleet: &str, term: Term, launch: Arc<dyn Launch>) -> Self {
+    pub(super) fn new(fleet: &str, term: Term, launch: Arc<dyn SourceFactory>) -> Self {
         Self {
             term,
             engine: Engine::new(fleet, launch),
@@ -38,27 +38,27 @@ impl TermState {
     }
 
     /// Configures the engine with the sources of the spec in `document` and of the canary spec `candidate`.
-    pub(super) fn follow(
+    pub(super) fn configure(
         &mut self,
         document: &Document,
         candidate: Option<&str>,
         specs: &SpecCache,
     ) -> Result<(), String> {
         let digest = candidate.map(|text| Digest::of(text.as_bytes()));
-        if (self.spec, self.candidate) != (Some(document.stamp()), digest) {
+        if (self.spec, self.candidate) != (Some(document.revision_id()), digest) {
             let loaded = specs.read(document).map_err(|error| error.to_string())?;
             let mut spec = elb::expanded(&loaded.spec).into_owned();
             if let Some(Ok(candidate)) = candidate.map(|text| specs.read_text(text)) {
                 add_sources(&mut spec, &elb::expanded(&candidate.spec));
             }
             self.engine.set_spec(&spec);
-            (self.spec, self.candidate) = (Some(document.stamp()), digest);
+            (self.spec, self.candidate) = (Some(document.revision_id()), digest);
         }
         Ok(())
     }
 
     /// Passes the containers reported by `node` to the engine.
-    pub(super) fn publish(&mut self, node: NodeId, result: Result<Answer, SourceError>) {
+    pub(super) fn publish(&mut self, node: NodeId, result: Result<SourceResponse, SourceError>) {
         self.forgotten.remove(&node);
         self.engine.publish(node, result);
     }
@@ -69,30 +69,30 @@ impl TermState {
         &mut self,
         backend: &str,
         expected: &[String],
-    ) -> Result<Vec<String>, Unconfirmed> {
+    ) -> Result<Vec<String>, ApprovalError> {
         let status = self.engine.status();
         let state = status.backends.iter().find(|state| state.name == backend);
         let Some(state) = state else {
             let known = status.backends.into_iter().map(|state| state.name);
-            return Err(Unconfirmed::UnknownBackend {
+            return Err(ApprovalError::UnknownBackend {
                 known: known.collect(),
             });
         };
         let removals: Vec<_> = match &state.state {
-            BackendState::Held(held) => held.going.iter().cloned().collect(),
-            BackendState::Followed | BackendState::Waiting(_) => Vec::new(),
+            BackendState::Deferred(held) => held.items.iter().cloned().collect(),
+            BackendState::InSync | BackendState::Waiting(_) => Vec::new(),
         };
         let to_set = |servers: &[String]| servers.iter().cloned().collect::<BTreeSet<_>>();
         if !expected.is_empty() && to_set(expected) != to_set(&removals) {
-            return Err(Unconfirmed::Changed { going: removals.len() });
+            return Err(ApprovalError::Changed { removals: removals.len() });
         }
-        self.engine.confirm(backend);
+        self.engine.approve(backend);
         Ok(removals)
     }
 
     /// Removes the containers of nodes that are no longer members. The containers of a member that is only down are
     /// kept.
-    pub(super) fn forget_strangers(&mut self, endpoints: &Endpoints, members: &BTreeSet<NodeId>) {
+    pub(super) fn forget_former_members(&mut self, endpoints: &Endpoints, members: &BTreeSet<NodeId>) {
         let servers = endpoints.backends.values().flatten();
         let nodes = servers.filter_map(|server| server.source.strip_prefix("docker "));
         let nodes: BTreeSet<_> = nodes.filter_map(|node| NodeId::new(node).ok()).collect();
@@ -106,11 +106,11 @@ impl TermState {
 }
 
 /// Returns the EC2 sources that deny this node or do not respond to it. Another node may have access to them.
-pub(super) fn inaccessible_sources(status: &Status) -> BTreeMap<String, Inability> {
+pub(super) fn inaccessible_sources(status: &Status) -> BTreeMap<String, JobFault> {
     let sources = status.sources.iter().filter(|source| source.kind == EC2);
     let inaccessible = sources.filter_map(|source| {
         let (_, error) = source.error.as_ref()?;
-        Some((source.name.clone(), Inability::of_aws(error)?))
+        Some((source.name.clone(), JobFault::from_aws(error)?))
     });
     inaccessible.collect()
 }

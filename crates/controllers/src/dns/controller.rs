@@ -10,35 +10,35 @@ use std::time::Duration;
 use hafleet_cluster::View;
 use hafleet_dataplane::Renderer;
 use hafleet_dns::lease::Claimant;
-use hafleet_dns::publisher::{NamePlan, PublicationInput, Publisher, Rival, Round};
-use hafleet_dns::service::{NodeEvidence, Probe, Standing};
-use hafleet_dns::{Budget, ProviderError, Zones};
+use hafleet_dns::publisher::{NamePlan, PublicationInput, Publisher, Rival, RoundReport};
+use hafleet_dns::service::{NodeObservation, ProbeResult, PublicationState};
+use hafleet_dns::{Budget, ProviderError, ZoneLookup};
 use hafleet_identity::Credentials;
-use hafleet_model::report::MachineTrouble;
+use hafleet_model::report::NodeCondition;
 use hafleet_model::spec::{NodeAddress, Publication};
-use hafleet_model::{Document, DocumentKind, NodeId, Stamp, Term};
-use hafleet_state::{Fleet, LeaderTask, Outcome, Pace, watch_for};
+use hafleet_model::{Document, DocumentKind, NodeId, RevisionId, Term};
+use hafleet_state::{Fleet, LeaderTask, Outcome, Schedule, watch_for};
 use tokio::sync::watch;
 use tokio::time::timeout;
 
 use super::listeners::Listeners;
-use super::requests::{DnsHandle, Reply, Request, Undone};
-use super::service_state::{ServiceState, drained};
-use super::status::{list_of, name_conditions};
+use super::requests::{DnsHandle, Reply, DnsRequest, DnsRequestError};
+use super::service_state::{ServiceState, drained_nodes};
+use super::status::{list_response, name_conditions};
 use crate::conditions::ConditionReporter;
 use crate::fitness::Fitness;
 use crate::fitness::resources::ResourceKind;
-use crate::fitness::rule::Inability;
+use crate::fitness::rule::JobFault;
 
 /// Changes in the fleet wake the task. The timer detects listeners that stop responding.
-pub const PACE: Pace = Pace::every_ms(2_000).backoff_ms(1_000, 10_000);
+pub const SCHEDULE: Schedule = Schedule::every_ms(2_000).backoff_ms(1_000, 10_000);
 
 /// The delay before the next iteration while the state of a node or the quorum is uncertain.
-const IN_DOUBT: Duration = Duration::from_millis(500);
+const RECHECK_DELAY: Duration = Duration::from_millis(500);
 /// How long the leader waits for a quorum to respond before it removes an unreachable node.
 const QUORUM_TIMEOUT: Duration = Duration::from_secs(1);
 
-const CONDITIONS: &[MachineTrouble] = &[MachineTrouble::Unpublished, MachineTrouble::Names];
+const CONDITIONS: &[NodeCondition] = &[NodeCondition::Unpublished, NodeCondition::Names];
 
 /// The leader task that publishes DNS records.
 pub struct DnsController {
@@ -47,15 +47,15 @@ pub struct DnsController {
     renderer: Renderer,
     credentials: Arc<Credentials>,
     handle: DnsHandle,
-    zones: Arc<dyn Zones>,
+    zones: Arc<dyn ZoneLookup>,
     budget: Budget,
     view: watch::Receiver<Arc<View>>,
     spec: watch::Receiver<Option<Arc<Document>>>,
-    overridden: watch::Receiver<Option<Arc<Document>>>,
+    overrides: watch::Receiver<Option<Arc<Document>>>,
     /// The service state at the start of the last iteration.
-    seen: ServiceState,
-    lead: Option<TermState>,
-    troubles: ConditionReporter,
+    service_state: ServiceState,
+    term_state: Option<TermState>,
+    conditions: ConditionReporter,
     /// The term in which this node is known to hold every ownership record.
     leases_held: watch::Sender<Option<Term>>,
 }
@@ -67,11 +67,11 @@ struct TermState {
     is_confirmed: bool,
     publisher: Publisher,
     /// The revision of the spec from which `publication` and `listeners` are derived, or `None` before the first spec.
-    spec: Option<Stamp>,
+    spec: Option<RevisionId>,
     publication: Publication,
     listeners: Listeners,
     /// The highest rival term that has been reported to the cluster.
-    told: Option<Term>,
+    reported_term: Option<Term>,
 }
 
 impl DnsController {
@@ -81,7 +81,7 @@ impl DnsController {
         handle: DnsHandle,
         fitness: Fitness,
         credentials: Arc<Credentials>,
-        zones: Arc<dyn Zones>,
+        zones: Arc<dyn ZoneLookup>,
         budget: Budget,
     ) -> Self {
         let cluster = &renderer.fleet.cluster;
@@ -89,10 +89,10 @@ impl DnsController {
             handle,
             view: cluster.view(),
             spec: cluster.document(DocumentKind::Spec),
-            overridden: cluster.document(DocumentKind::Overrides),
-            seen: ServiceState::default(),
-            lead: None,
-            troubles: ConditionReporter::new(cluster, CONDITIONS),
+            overrides: cluster.document(DocumentKind::Overrides),
+            service_state: ServiceState::default(),
+            term_state: None,
+            conditions: ConditionReporter::new(cluster, CONDITIONS),
             leases_held: watch::Sender::default(),
             fleet: renderer.fleet.clone(),
             fitness,
@@ -112,20 +112,20 @@ impl DnsController {
 
     /// Creates the publisher for `term` if necessary, and loads the DNS settings of the current spec.
     fn prepare(&mut self, term: Term) -> Result<(), String> {
-        if self.lead.as_ref().is_none_or(|term_state| term_state.term != term) {
-            self.lead = Some(TermState {
+        if self.term_state.as_ref().is_none_or(|term_state| term_state.term != term) {
+            self.term_state = Some(TermState {
                 term,
                 is_confirmed: false,
                 publisher: Publisher::new(Arc::clone(&self.zones), self.budget.clone()),
                 spec: None,
                 publication: Publication::default(),
                 listeners: Listeners::default(),
-                told: None,
+                reported_term: None,
             });
         }
         let document = self.spec.borrow_and_update().clone();
-        let loaded_revision = self.lead.as_ref().and_then(|term_state| term_state.spec);
-        let document = document.filter(|document| loaded_revision != Some(document.stamp()));
+        let loaded_revision = self.term_state.as_ref().and_then(|term_state| term_state.spec);
+        let document = document.filter(|document| loaded_revision != Some(document.revision_id()));
         let Some(document) = document else {
             return Ok(());
         };
@@ -140,10 +140,10 @@ impl DnsController {
         }
         let listeners = match publication.records.is_empty() {
             true => Listeners::default(),
-            false => Listeners::under(&self.renderer, &document)?,
+            false => Listeners::from_spec(&self.renderer, &document)?,
         };
-        if let Some(term_state) = &mut self.lead {
-            term_state.spec = Some(document.stamp());
+        if let Some(term_state) = &mut self.term_state {
+            term_state.spec = Some(document.revision_id());
             term_state.publication = publication;
             term_state.listeners = listeners;
         }
@@ -158,32 +158,32 @@ impl DnsController {
         &self,
         term_state: &TermState,
         state: &ServiceState,
-    ) -> BTreeMap<NodeId, NodeEvidence> {
+    ) -> BTreeMap<NodeId, NodeObservation> {
         let is_view_stale = async {
             let confirmation = timeout(QUORUM_TIMEOUT, self.fleet.cluster.confirm_term(term_state.term));
-            let is_needed = !term_state.publication.records.is_empty() && state.has_silent_node();
+            let is_needed = !term_state.publication.records.is_empty() && state.has_unreachable_node();
             is_needed && state.has_majority && confirmation.await != Ok(true)
         };
         let (mut nodes, is_view_stale) =
             tokio::join!(term_state.listeners.evidence(&state.nodes), is_view_stale);
         if is_view_stale {
             for node in nodes.values_mut().filter(|node| !node.is_live) {
-                node.probe = Some(Probe::Unclear);
+                node.probe = Some(ProbeResult::Inconclusive);
             }
         }
         nodes
     }
 
     /// Collects the publisher's input for this iteration.
-    async fn scene(&self, term_state: &TermState, state: &ServiceState) -> PublicationInput {
+    async fn publication_input(&self, term_state: &TermState, state: &ServiceState) -> PublicationInput {
         let nodes = self.evidence(term_state, state).await;
         PublicationInput {
             claimant: Claimant {
                 fleet: self.fleet.name.clone(),
-                authorities: self.credentials.authority_marks(),
+                ca_fingerprints: self.credentials.root_ca_fingerprints(),
                 node: self.fleet.node.clone(),
                 term: term_state.term,
-                has_majority: state.has_majority
+                has_quorum: state.has_majority
                     && (term_state.is_confirmed || term_state.publication.records.is_empty()),
             },
             nodes,
@@ -194,43 +194,43 @@ impl DnsController {
 
     /// Runs one round of the publisher, serves the queued requests, and updates the status.
     async fn publish(&mut self, state: &ServiceState) -> Outcome {
-        let Some(mut term_state) = self.lead.take() else {
-            return Outcome::Inert("this node is not the leader");
+        let Some(mut term_state) = self.term_state.take() else {
+            return Outcome::Idle("this node is not the leader");
         };
         let is_idle = term_state.publication.records.is_empty();
         if !term_state.is_confirmed && !is_idle {
             term_state.is_confirmed = self.fleet.cluster.confirm_term(term_state.term).await;
         }
-        let input = self.scene(&term_state, state).await;
-        let is_unconfirmed = state.has_majority && !input.claimant.has_majority;
+        let input = self.publication_input(&term_state, state).await;
+        let is_unconfirmed = state.has_majority && !input.claimant.has_quorum;
         let mut plans = Vec::new();
-        for request in self.handle.take() {
-            serve(&mut term_state.publisher, &input, request, &mut plans).await;
+        for request in self.handle.take_requests() {
+            handle_request(&mut term_state.publisher, &input, request, &mut plans).await;
         }
-        let round = term_state.publisher.round(&input).await;
-        let (rival, next) = (round.rival.clone(), round.next);
+        let round = term_state.publisher.run_round(&input).await;
+        let (rival, next) = (round.rival.clone(), round.next_round_in);
         let held = holds_all_leases(&round, &input.claimant).then_some(term_state.term);
         self.leases_held.send_replace(held);
         self.fitness
             .set_inaccessible(ResourceKind::Zone, inaccessible_zones(&round));
-        self.troubles.tell(&name_conditions(&round));
+        self.conditions.update(&name_conditions(&round));
         self.handle
-            .show(Some(list_of(&input.claimant, &input.nodes, round)));
-        let report_result = self.tell(&mut term_state, rival).await;
+            .set_status(Some(list_response(&input.claimant, &input.nodes, round)));
+        let report_result = self.report_rival(&mut term_state, rival).await;
         self.serve_plans(&mut term_state.publisher, &input, plans).await;
         let is_uncertain = input
             .nodes
             .values()
-            .any(|node| matches!(node.standing(), Standing::Doubtful(_)));
-        self.lead = Some(term_state);
+            .any(|node| matches!(node.service_state(), PublicationState::Uncertain(_)));
+        self.term_state = Some(term_state);
         let (delay, reason) = match is_uncertain || is_unconfirmed {
-            true => (next.min(IN_DOUBT), "the state of a node or the quorum is uncertain"),
+            true => (next.min(RECHECK_DELAY), "the state of a node or the quorum is uncertain"),
             false => (next, "the next DNS check is due soon"),
         };
         match report_result {
             Err(error) => Outcome::Failed(error),
-            Ok(()) if is_idle => Outcome::Inert("the spec has no DNS records"),
-            Ok(()) if delay < PACE.interval => Outcome::later(delay, reason),
+            Ok(()) if is_idle => Outcome::Idle("the spec has no DNS records"),
+            Ok(()) if delay < SCHEDULE.interval => Outcome::defer(delay, reason),
             Ok(()) => Outcome::Done,
         }
     }
@@ -253,27 +253,27 @@ impl DnsController {
         };
         for reply in replies {
             match plan.clone() {
-                Some(plan) => drop(reply.send(plan.map_err(|error| Undone::Refused(error.into())))),
-                None => self.handle.ask(Request::Plan(reply)),
+                Some(plan) => drop(reply.send(plan.map_err(|error| DnsRequestError::Publisher(error.into())))),
+                None => self.handle.send(DnsRequest::Plan(reply)),
             }
         }
     }
 
     /// Resolves when the nodes, the spec or the overrides change.
     async fn input_changed(&mut self) {
-        let drained = drained(&self.fleet.overrides);
-        let previous = &self.seen;
-        let differs = |view: &Arc<View>| ServiceState::of(view, &drained) != *previous;
+        let drained = drained_nodes(&self.fleet.overrides);
+        let previous = &self.service_state;
+        let differs = |view: &Arc<View>| ServiceState::from_view(view, &drained) != *previous;
         tokio::select! {
             () = watch_for(&mut self.view, differs) => {}
             Ok(()) = self.spec.changed() => {}
-            Ok(()) = self.overridden.changed() => {}
+            Ok(()) = self.overrides.changed() => {}
         }
     }
 
     /// Reports the term of a rival leader to the cluster, once per term. This node then either claims a higher term or
     /// follows the other leader.
-    async fn tell(&self, term_state: &mut TermState, rival: Option<Rival>) -> Result<(), String> {
+    async fn report_rival(&self, term_state: &mut TermState, rival: Option<Rival>) -> Result<(), String> {
         let Some(rival) = rival else {
             return Ok(());
         };
@@ -282,7 +282,7 @@ impl DnsController {
             true => rival.term,
             false => rival.term.next(),
         };
-        if term_state.told.is_some_and(|reported| reported >= term) {
+        if term_state.reported_term.is_some_and(|reported| reported >= term) {
             return Ok(());
         }
         let Rival {
@@ -290,26 +290,26 @@ impl DnsController {
             leader,
         } = rival;
         tracing::warn!(term = %rival_term, %leader, own = %term_state.term, "another leader has written to DNS");
-        let result = self.fleet.cluster.note_term(term).await;
+        let result = self.fleet.cluster.observe_term(term).await;
         result.map_err(|error| hafleet_model::with_causes(&error))?;
-        term_state.told = Some(term);
+        term_state.reported_term = Some(term);
         Ok(())
     }
 }
 
 /// Returns whether every zone was accessible, and no other leader of this fleet holds an ownership record.
-fn holds_all_leases(round: &Round, claimant: &Claimant) -> bool {
+fn holds_all_leases(round: &RoundReport, claimant: &Claimant) -> bool {
     let mut holders = round.names.iter().filter_map(|name| name.holder.as_ref());
-    round.troubles.is_empty()
+    round.zone_errors.is_empty()
         && holders.all(|holder| !claimant.owns(holder) || holder.leader == claimant.node)
 }
 
 /// Returns the zones that deny this node or do not respond to it. Another node may have access to them.
-fn inaccessible_zones(round: &Round) -> BTreeMap<String, Inability> {
-    let zones = round.troubles.iter().filter_map(|(zone, error)| {
+fn inaccessible_zones(round: &RoundReport) -> BTreeMap<String, JobFault> {
+    let zones = round.zone_errors.iter().filter_map(|(zone, error)| {
         let inability = match error {
-            ProviderError::Refused { .. } => Inability::Refused(error.to_string()),
-            ProviderError::Unknown { .. } => Inability::Unreachable(error.to_string()),
+            ProviderError::Denied { .. } => JobFault::Denied(error.to_string()),
+            ProviderError::Unreachable { .. } => JobFault::Unreachable(error.to_string()),
             _ => return None,
         };
         Some((zone.clone(), inability))
@@ -318,33 +318,33 @@ fn inaccessible_zones(round: &Round) -> BTreeMap<String, Inability> {
 }
 
 /// Executes an operator's request, except that a request for a plan is queued in `plans`.
-async fn serve(
+async fn handle_request(
     publisher: &mut Publisher,
     input: &PublicationInput,
-    request: Request,
+    request: DnsRequest,
     plans: &mut Vec<Reply<Vec<NamePlan>>>,
 ) {
     // A send fails only if the caller has stopped waiting.
     match request {
-        _ if input.publication.records.is_empty() => refuse(request),
-        Request::Plan(reply) => plans.push(reply),
-        Request::Adopt(name, reply) => {
+        _ if input.publication.records.is_empty() => respond_without_records(request),
+        DnsRequest::Plan(reply) => plans.push(reply),
+        DnsRequest::Adopt(name, reply) => {
             let adopted = publisher.adopt(input, &name).await;
-            drop(reply.send(adopted.map_err(Undone::Refused)));
+            drop(reply.send(adopted.map_err(DnsRequestError::Publisher)));
         }
-        Request::Release(names, reply) => {
+        DnsRequest::Release(names, reply) => {
             let released = publisher.release(input, &names).await;
-            drop(reply.send(released.map_err(Undone::Refused)));
+            drop(reply.send(released.map_err(DnsRequestError::Publisher)));
         }
     }
 }
 
 /// Responds to a request when the spec has no DNS records.
-fn refuse(request: Request) {
+fn respond_without_records(request: DnsRequest) {
     match request {
-        Request::Plan(reply) => drop(reply.send(Ok(Vec::new()))),
-        Request::Adopt(_, reply) => drop(reply.send(Err(Undone::NothingPublished))),
-        Request::Release(_, reply) => drop(reply.send(Err(Undone::NothingPublished))),
+        DnsRequest::Plan(reply) => drop(reply.send(Ok(Vec::new()))),
+        DnsRequest::Adopt(_, reply) => drop(reply.send(Err(DnsRequestError::NothingPublished))),
+        DnsRequest::Release(_, reply) => drop(reply.send(Err(DnsRequestError::NothingPublished))),
     }
 }
 
@@ -355,28 +355,28 @@ impl LeaderTask for DnsController {
         let handle = Arc::clone(&self.handle);
         tokio::select! {
             () = self.input_changed() => {}
-            () = handle.asked() => {}
+            () = handle.notified() => {}
         }
     }
 
     fn observe(&mut self, view: &View) {
-        self.overridden.mark_unchanged();
-        self.seen = ServiceState::of(view, &drained(&self.fleet.overrides));
+        self.overrides.mark_unchanged();
+        self.service_state = ServiceState::from_view(view, &drained_nodes(&self.fleet.overrides));
     }
 
     async fn lead(&mut self, term: Term, _: &View) -> Outcome {
         if let Err(error) = self.prepare(term) {
             return Outcome::Failed(error);
         }
-        self.publish(&self.seen.clone()).await
+        self.publish(&self.service_state.clone()).await
     }
 
     fn step_down(&mut self) {
-        self.lead = None;
+        self.term_state = None;
         self.leases_held.send_replace(None);
         self.fitness
             .set_inaccessible(ResourceKind::Zone, BTreeMap::new());
-        self.troubles.tell(&BTreeMap::new());
+        self.conditions.update(&BTreeMap::new());
         self.handle.close();
     }
 }

@@ -6,26 +6,26 @@ use std::time::Duration;
 
 use futures_util::future::join_all;
 use hafleet_dataplane::{Renderer, SpecOrigin};
-use hafleet_dns::checks::Page;
-use hafleet_dns::service::{NodeEvidence, Probe};
+use hafleet_dns::checks::HttpCheck;
+use hafleet_dns::service::{NodeObservation, ProbeResult};
 use hafleet_haproxy::render::Listener;
 use hafleet_model::spec::Publication;
 use hafleet_model::{Document, NodeId};
 
 use super::probe::probe;
-use super::service_state::Seen;
+use super::service_state::NodeServiceState;
 
 /// The timeout of one probe. A response within a region takes about 1% of this, and a lost packet would only be
 /// retransmitted after 1 s.
-const LIMIT: Duration = Duration::from_millis(500);
+const PROBE_TIMEOUT: Duration = Duration::from_millis(500);
 
 /// The maximum number of ports probed per node. More would add little, because a node's listeners fail together.
-const MOST: usize = 8;
+const MAX_PROBED_PORTS: usize = 8;
 
 /// The ports to probe on each node, each with an optional HTTP health check request.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub(crate) struct Listeners {
-    asked: BTreeSet<(u16, Option<Page>)>,
+    targets: BTreeSet<(u16, Option<HttpCheck>)>,
     /// The ports that terminate TLS.
     pub(super) tls: BTreeSet<u16>,
 }
@@ -36,7 +36,7 @@ impl Listeners {
     /// Without health checks, selects the leader's own HTTP listeners that are reachable at its address, since all
     /// nodes have the same listeners. Other listeners are skipped because a connection to them would reach a backend
     /// server.
-    pub(crate) fn of(publication: &Publication, own: &[Listener], own_address: IpAddr) -> Self {
+    pub(crate) fn new(publication: &Publication, own: &[Listener], own_address: IpAddr) -> Self {
         let is_reachable = |listener: &&Listener| {
             listener
                 .address
@@ -47,42 +47,42 @@ impl Listeners {
         let tls = tls.collect();
         let checks = publication.records.iter().filter_map(|record| {
             let check = record.health_check.as_ref()?;
-            Some((check.port, Page::of(record, &tls)))
+            Some((check.port, HttpCheck::for_name(record, &tls)))
         });
         let mut targets: BTreeSet<_> = checks.collect();
         if targets.is_empty() {
             let http = reachable.iter().filter(|own| own.http);
             targets = http.map(|own| (own.port, None)).collect();
         }
-        Self { asked: targets, tls }
+        Self { targets, tls }
     }
 
     /// Selects the listeners for the spec in `document`, as rendered for this node.
-    pub(crate) fn under(renderer: &Renderer, document: &Document) -> Result<Self, String> {
+    pub(crate) fn from_spec(renderer: &Renderer, document: &Document) -> Result<Self, String> {
         let candidate = renderer.read(document.body(), SpecOrigin::Stored);
         let candidate = candidate.map_err(|error| error.to_string())?;
         let publication = &candidate.spec.dns;
         let own_address = renderer.inspector.node().address;
-        Ok(Self::of(publication, candidate.rendered().listeners(), own_address))
+        Ok(Self::new(publication, candidate.rendered().listeners(), own_address))
     }
 
     /// Probes the nodes whose HAProxy state is unknown, and returns the evidence for all `nodes`.
     pub(crate) async fn evidence(
         &self,
-        nodes: &BTreeMap<NodeId, Seen>,
-    ) -> BTreeMap<NodeId, NodeEvidence> {
+        nodes: &BTreeMap<NodeId, NodeServiceState>,
+    ) -> BTreeMap<NodeId, NodeObservation> {
         let probes = self.probe(nodes).await;
         let nodes = nodes.iter().map(|(id, node)| {
             let probe = probes.get(id).copied();
-            (id.clone(), node.probed(probe))
+            (id.clone(), node.with_probe(probe))
         });
         nodes.collect()
     }
 
     /// Concurrently probes all nodes whose HAProxy state is unknown. A node passes if any port responds. The result is
     /// empty if there are no ports to probe.
-    async fn probe(&self, nodes: &BTreeMap<NodeId, Seen>) -> BTreeMap<NodeId, Probe> {
-        let unknown = nodes.iter().filter(|(_, node)| node.is_unsure);
+    async fn probe(&self, nodes: &BTreeMap<NodeId, NodeServiceState>) -> BTreeMap<NodeId, ProbeResult> {
+        let unknown = nodes.iter().filter(|(_, node)| node.needs_probe);
         let probes = unknown.map(|(id, node)| async move {
             let probe = self.probe_at(node.data_address).await?;
             Some((id.clone(), probe))
@@ -90,15 +90,15 @@ impl Listeners {
         join_all(probes).await.into_iter().flatten().collect()
     }
 
-    async fn probe_at(&self, address: IpAddr) -> Option<Probe> {
-        let probes = self.asked.iter().take(MOST).map(|(port, page)| {
+    async fn probe_at(&self, address: IpAddr) -> Option<ProbeResult> {
+        let probes = self.targets.iter().take(MAX_PROBED_PORTS).map(|(port, page)| {
             let address = SocketAddr::new(address, *port);
-            probe(address, page.as_ref(), LIMIT)
+            probe(address, page.as_ref(), PROBE_TIMEOUT)
         });
         let results = join_all(probes).await;
-        match (results.contains(&Probe::Answers), results.is_empty()) {
-            (true, _) => Some(Probe::Answers),
-            (false, false) => Some(Probe::Fails),
+        match (results.contains(&ProbeResult::Succeeded), results.is_empty()) {
+            (true, _) => Some(ProbeResult::Succeeded),
+            (false, false) => Some(ProbeResult::Failed),
             (false, true) => None,
         }
     }
@@ -135,7 +135,7 @@ mod tests {
         let targets = |dns: &str| {
             let text = format!("version: 1\ndns: {{records: [{dns}]}}\n");
             let spec = hafleet_model::spec::load(&text).unwrap().spec;
-            Listeners::of(&spec.dns, &own, OWN.into()).asked
+            Listeners::new(&spec.dns, &own, OWN.into()).targets
         };
         let plain = "{zone: example.com, name: www.example.com}";
         assert_eq!(targets(plain), [(80, None), (81, None), (443, None)].into());
@@ -143,7 +143,7 @@ mod tests {
             let checked = format!(
                 "{{zone: example.com, name: '*.example.com', routing: multivalue, health_check: {{port: {port}, path: /up}}}}"
             );
-            let page = Page {
+            let page = HttpCheck {
                 host: "health-check.example.com".to_owned(),
                 path: "/up".to_owned(),
                 tls,

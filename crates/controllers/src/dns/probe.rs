@@ -4,43 +4,43 @@
 use std::net::SocketAddr;
 use std::time::Duration;
 
-use hafleet_dns::checks::Page;
-use hafleet_dns::service::Probe;
-use hafleet_identity::WebTrust;
+use hafleet_dns::checks::HttpCheck;
+use hafleet_dns::service::ProbeResult;
+use hafleet_identity::ExternalTrust;
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::net::TcpStream;
 use tokio::time::timeout;
 
 /// The maximum length of the HTTP status line, in bytes.
-const STATUS_LINE: usize = 256;
+const MAX_STATUS_LINE_LEN: usize = 256;
 
 /// Probes `address` once: with an HTTP request for `page` if given, otherwise with a TCP connect. `limit` bounds the
 /// whole probe. Cancel-safe.
-pub(super) async fn probe(address: SocketAddr, page: Option<&Page>, limit: Duration) -> Probe {
-    let result = timeout(limit, asked(address, page)).await;
+pub(super) async fn probe(address: SocketAddr, page: Option<&HttpCheck>, limit: Duration) -> ProbeResult {
+    let result = timeout(limit, connect_and_check(address, page)).await;
     match result {
-        Ok(Some(())) => Probe::Answers,
-        Ok(None) | Err(_) => Probe::Fails,
+        Ok(Some(())) => ProbeResult::Succeeded,
+        Ok(None) | Err(_) => ProbeResult::Failed,
     }
 }
 
-async fn asked(address: SocketAddr, page: Option<&Page>) -> Option<()> {
+async fn connect_and_check(address: SocketAddr, page: Option<&HttpCheck>) -> Option<()> {
     let stream = TcpStream::connect(address).await.ok()?;
     let Some(page) = page else {
         return Some(());
     };
     match page.tls {
         true => {
-            let trust = WebTrust::anybody().ok()?;
-            answered(trust.connect(stream, &page.host).await.ok()?, page).await
+            let trust = ExternalTrust::insecure().ok()?;
+            check_http(trust.connect(stream, &page.host).await.ok()?, page).await
         }
-        false => answered(stream, page).await,
+        false => check_http(stream, page).await,
     }
 }
 
 /// Requests `page`, and returns `Some` if the status is 2xx or 3xx.
-async fn answered(stream: impl AsyncRead + AsyncWrite + Unpin, page: &Page) -> Option<()> {
-    let has_status = |response: &[u8]| response.contains(&b'\n') || response.len() >= STATUS_LINE;
+async fn check_http(stream: impl AsyncRead + AsyncWrite + Unpin, page: &HttpCheck) -> Option<()> {
+    let has_status = |response: &[u8]| response.contains(&b'\n') || response.len() >= MAX_STATUS_LINE_LEN;
     let line = hafleet_kit::http::get(
         stream,
         &page.host,
@@ -77,8 +77,8 @@ mod tests {
         address
     }
 
-    fn page(path: &str) -> Page {
-        Page {
+    fn page(path: &str) -> HttpCheck {
+        HttpCheck {
             host: "www.example.com".to_owned(),
             path: path.to_owned(),
             tls: false,
@@ -88,23 +88,23 @@ mod tests {
     #[tokio::test]
     async fn tcp_connect_suffices_without_a_path() {
         let address = listener("").await;
-        assert_eq!(probe(address, None, LIMIT).await, Probe::Answers);
+        assert_eq!(probe(address, None, LIMIT).await, ProbeResult::Succeeded);
         let short = Duration::from_millis(50);
         let no_response = probe(address, Some(&page("/")), short).await;
-        assert_eq!(no_response, Probe::Fails);
+        assert_eq!(no_response, ProbeResult::Failed);
         let free = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let closed = free.local_addr().unwrap();
         drop(free);
-        assert_eq!(probe(closed, None, LIMIT).await, Probe::Fails);
+        assert_eq!(probe(closed, None, LIMIT).await, ProbeResult::Failed);
     }
 
     #[tokio::test]
     async fn http_probe_requires_2xx_or_3xx() {
         for (response, expected) in [
-            ("HTTP/1.1 200 OK\r\n\r\n", Probe::Answers),
-            ("HTTP/1.0 301 Moved\r\n\r\n", Probe::Answers),
-            ("HTTP/1.1 503 Service Unavailable\r\n\r\n", Probe::Fails),
-            ("SSH-2.0-OpenSSH_9.6\r\n", Probe::Fails),
+            ("HTTP/1.1 200 OK\r\n\r\n", ProbeResult::Succeeded),
+            ("HTTP/1.0 301 Moved\r\n\r\n", ProbeResult::Succeeded),
+            ("HTTP/1.1 503 Service Unavailable\r\n\r\n", ProbeResult::Failed),
+            ("SSH-2.0-OpenSSH_9.6\r\n", ProbeResult::Failed),
         ] {
             let address = listener(response).await;
             let result = probe(address, Some(&page("/up")), LIMIT).await;

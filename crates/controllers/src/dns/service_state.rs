@@ -4,10 +4,10 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 
 use hafleet_cluster::{Liveness, Member, View};
-use hafleet_dns::service::{NodeEvidence, Probe};
-use hafleet_model::report::{ApplyState, DataPlaneHealth, MachineTrouble};
+use hafleet_dns::service::{NodeObservation, ProbeResult};
+use hafleet_model::report::{ApplyState, DataPlaneHealth, NodeCondition};
 use hafleet_model::{DocumentKind, NodeId, Term};
-use hafleet_state::{OverridesCache, term_led};
+use hafleet_state::{OverridesCache, leader_term};
 
 /// The part of the cluster view that determines which nodes receive traffic.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
@@ -17,31 +17,31 @@ pub(crate) struct ServiceState {
     /// Whether a majority of the known nodes is alive.
     pub(crate) has_majority: bool,
     /// The state of all known nodes except witnesses, before probing.
-    pub(crate) nodes: BTreeMap<NodeId, Seen>,
+    pub(crate) nodes: BTreeMap<NodeId, NodeServiceState>,
 }
 
 /// The state of one node according to gossip, before probing.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(crate) struct Seen {
+pub(crate) struct NodeServiceState {
     /// The address on which the node's HAProxy listens.
     pub(super) data_address: IpAddr,
     /// Whether the state of HAProxy is unknown, because the agent is unreachable or has just started.
-    pub(super) is_unsure: bool,
+    pub(super) needs_probe: bool,
     /// Whether a majority of the fleet receives no gossip from the node.
-    is_unheard: bool,
-    evidence: NodeEvidence,
+    is_dead_to_quorum: bool,
+    evidence: NodeObservation,
 }
 
 impl ServiceState {
-    pub(crate) fn of(view: &View, drained: &BTreeSet<NodeId>) -> Self {
+    pub(crate) fn from_view(view: &View, drained: &BTreeSet<NodeId>) -> Self {
         let connected = view.members.iter().filter(|member| is_connected(member));
         // If most connections are broken, this node is more likely to be the partitioned one.
         let connected = connected.map(|member| &member.report.id);
-        let trusts_links = view.is_majority(connected);
+        let trusts_links = view.forms_quorum(connected);
         // A witness is never in service.
         let members = view.members.iter();
         let members = members.filter(|member| !member.report.is_witness);
-        let has_majority = view.has_majority();
+        let has_majority = view.has_quorum();
         let nodes = members.map(|member| {
             let id = member.report.id.clone();
             let is_live = match trusts_links {
@@ -49,21 +49,21 @@ impl ServiceState {
                 false => member.liveness.is_live(),
             };
             let is_drained = drained.contains(&id);
-            let node = Seen {
-                is_unheard: has_majority && !member.liveness.is_live(),
-                ..Seen::of(member, is_live, is_drained)
+            let node = NodeServiceState {
+                is_dead_to_quorum: has_majority && !member.liveness.is_live(),
+                ..NodeServiceState::from_member(member, is_live, is_drained)
             };
             (id, node)
         });
         Self {
-            term: term_led(view),
+            term: leader_term(view),
             has_majority,
             nodes: nodes.collect(),
         }
     }
 
     /// Returns whether the agent of any node does not respond.
-    pub(super) fn has_silent_node(&self) -> bool {
+    pub(super) fn has_unreachable_node(&self) -> bool {
         self.nodes.values().any(|node| !node.evidence.is_live)
     }
 }
@@ -71,8 +71,8 @@ impl ServiceState {
 /// Returns the nodes that must receive no clients: drained nodes, and removed nodes, whose HAProxy may still run.
 ///
 /// The write that records a node's removal also ends its drain, but the view reflects the removal slightly later.
-pub(crate) fn drained(overrides: &OverridesCache) -> BTreeSet<NodeId> {
-    let active = overrides.holding();
+pub(crate) fn drained_nodes(overrides: &OverridesCache) -> BTreeSet<NodeId> {
+    let active = overrides.unexpired();
     let removed = active.removed.into_keys();
     active.nodes.into_keys().chain(removed).collect()
 }
@@ -82,8 +82,8 @@ fn is_connected(member: &Member) -> bool {
     member.is_self || member.liveness == Liveness::Live
 }
 
-impl Seen {
-    fn of(member: &Member, is_live: bool, is_drained: bool) -> Self {
+impl NodeServiceState {
+    fn from_member(member: &Member, is_live: bool, is_drained: bool) -> Self {
         let report = &member.report;
         // A newly started agent has applied nothing yet, although its HAProxy may be configured. If the agent has
         // stored a spec, the node's state depends on whether HAProxy is serving.
@@ -93,15 +93,15 @@ impl Seen {
         let health = report.data_plane.health;
         Self {
             data_address: report.data_address,
-            is_unsure: !is_live || (has_spec && health == DataPlaneHealth::Idle),
-            is_unheard: false,
-            evidence: NodeEvidence {
+            needs_probe: !is_live || (has_spec && health == DataPlaneHealth::Idle),
+            is_dead_to_quorum: false,
+            evidence: NodeObservation {
                 addresses: report.addresses.clone(),
                 weight: report.weight,
                 is_live,
                 // Clients cannot reach an address that the machine has lost.
                 is_serving: health == DataPlaneHealth::Up
-                    && !report.troubles.contains_key(&MachineTrouble::Address),
+                    && !report.troubles.contains_key(&NodeCondition::Address),
                 has_spec,
                 is_drained,
                 probe: None,
@@ -110,13 +110,13 @@ impl Seen {
     }
 
     /// Combines the gossiped state with the result of a probe. `probe` is `None` if there is no listener to probe.
-    pub(super) fn probed(&self, probe: Option<Probe>) -> NodeEvidence {
-        let fallback = match self.is_unheard {
-            true => Probe::Fails,
-            false => Probe::Unclear,
+    pub(super) fn with_probe(&self, probe: Option<ProbeResult>) -> NodeObservation {
+        let fallback = match self.is_dead_to_quorum {
+            true => ProbeResult::Failed,
+            false => ProbeResult::Inconclusive,
         };
-        NodeEvidence {
-            probe: self.is_unsure.then_some(probe.unwrap_or(fallback)),
+        NodeObservation {
+            probe: self.needs_probe.then_some(probe.unwrap_or(fallback)),
             ..self.evidence.clone()
         }
     }

@@ -1,7 +1,7 @@
 use std::sync::Arc;
 
 use hafleet_cluster::machines::blank_report;
-use hafleet_cluster::{LinkState, Role, Standing};
+use hafleet_cluster::{LinkState, Role, LeadershipStatus};
 use hafleet_dns::service;
 use hafleet_model::report::{DataPlane, NodeReport};
 use hafleet_model::spec::NodeAddress;
@@ -15,7 +15,7 @@ fn member(id: &str, liveness: Liveness) -> Member {
         weight: 7,
         apply: ApplyState::Applied {
             revision: hafleet_model::Revision::new(Term(1), 1),
-            change: hafleet_model::report::Change::Reload,
+            change: hafleet_model::report::ApplyMethod::Reload,
         },
         data_plane: DataPlane {
             health: DataPlaneHealth::Up,
@@ -29,7 +29,7 @@ fn member(id: &str, liveness: Liveness) -> Member {
         last_seen_ms: 0,
         is_self: false,
         link: Some(LinkState::Connected),
-        lost: BTreeMap::new(),
+        conflict_digests: BTreeMap::new(),
         is_counted: true,
     }
 }
@@ -47,42 +47,42 @@ fn state(others: Vec<Member>) -> ServiceState {
     };
     let view = View {
         members: others.into_iter().chain([own]).collect(),
-        unmet_seeds: Vec::new(),
-        seeds_short: None,
-        leadership: Standing {
+        unreached_seeds: Vec::new(),
+        seed_shortfall: None,
+        leadership: LeadershipStatus {
             role: Role::Leader(Term(3)),
             leader: None,
             term: Term(3),
         },
     };
-    ServiceState::of(&view, &[NodeId::new("drained").unwrap()].into())
+    ServiceState::from_view(&view, &[NodeId::new("drained").unwrap()].into())
 }
 
-fn standing(state: &ServiceState, id: &str, probe: impl Into<Option<Probe>>) -> service::Standing {
+fn standing(state: &ServiceState, id: &str, probe: impl Into<Option<ProbeResult>>) -> service::PublicationState {
     let node = &state.nodes[&NodeId::new(id).unwrap()];
-    node.probed(probe.into()).standing()
+    node.with_probe(probe.into()).service_state()
 }
 
 #[test]
 fn broken_link_counts_only_while_most_links_are_up() {
     let majority = state(vec![suspect("a"), member("b", Liveness::Live)]);
     assert!(matches!(
-        standing(&majority, "a", Probe::Fails),
-        service::Standing::Out(_)
+        standing(&majority, "a", ProbeResult::Failed),
+        service::PublicationState::OutOfService(_)
     ));
     assert_eq!(
-        standing(&majority, "b", Probe::Answers),
-        service::Standing::InService
+        standing(&majority, "b", ProbeResult::Succeeded),
+        service::PublicationState::InService
     );
 
     assert!(
-        matches!(standing(&majority, "a", None), service::Standing::Doubtful(_)),
+        matches!(standing(&majority, "a", None), service::PublicationState::Uncertain(_)),
         "the node is still live in gossip"
     );
 
     let minority = state(vec![suspect("a"), suspect("b")]);
     assert!(minority.has_majority);
-    assert_eq!(standing(&minority, "a", None), service::Standing::InService);
+    assert_eq!(standing(&minority, "a", None), service::PublicationState::InService);
 }
 
 #[test]
@@ -93,13 +93,13 @@ fn quorum_decides_when_no_listener_can_be_probed() {
     };
     let majority = state(vec![dead(), member("b", Liveness::Live)]);
     let standing_of = |state: &ServiceState| standing(state, "a", None);
-    assert!(matches!(standing_of(&majority), service::Standing::Out(_)));
+    assert!(matches!(standing_of(&majority), service::PublicationState::OutOfService(_)));
     let partitioned = Member {
         report: member("b", Liveness::Live).report,
         ..dead()
     };
     let minority = state(vec![dead(), partitioned]);
-    assert!(matches!(standing_of(&minority), service::Standing::Doubtful(_)));
+    assert!(matches!(standing_of(&minority), service::PublicationState::Uncertain(_)));
 }
 
 #[test]
@@ -108,24 +108,24 @@ fn agent_restart_does_not_take_node_out_of_service() {
     let report = Arc::make_mut(&mut waiting.report);
     report.apply = ApplyState::Waiting;
     report.data_plane = DataPlane::default();
-    let revision_id = hafleet_model::Stamp {
+    let revision_id = hafleet_model::RevisionId {
         revision: hafleet_model::Revision::new(Term(1), 1),
         digest: hafleet_model::Digest::of(b"x"),
     };
     let mut with_spec = waiting.clone();
     let report = Arc::make_mut(&mut with_spec.report);
     report.held.insert(DocumentKind::Spec, revision_id);
-    let standing_of = |member: Member| standing(&state(vec![member]), "a", Probe::Answers);
-    assert!(matches!(standing_of(with_spec), service::Standing::Doubtful(_)));
-    assert!(matches!(standing_of(waiting), service::Standing::Out(_)));
+    let standing_of = |member: Member| standing(&state(vec![member]), "a", ProbeResult::Succeeded);
+    assert!(matches!(standing_of(with_spec), service::PublicationState::Uncertain(_)));
+    assert!(matches!(standing_of(waiting), service::PublicationState::OutOfService(_)));
 }
 
 #[test]
 fn drained_node_is_draining() {
     let state = state(vec![member("drained", Liveness::Live)]);
     assert_eq!(
-        standing(&state, "drained", Probe::Answers),
-        service::Standing::Draining
+        standing(&state, "drained", ProbeResult::Succeeded),
+        service::PublicationState::Draining
     );
     assert_eq!(state.term, Some(Term(3)));
 }
@@ -134,18 +134,18 @@ fn drained_node_is_draining() {
 fn node_with_local_config_needs_no_spec() {
     let mut node = member("lb2", Liveness::Live);
     Arc::make_mut(&mut node.report).apply = ApplyState::Waiting;
-    let without_config = standing(&state(vec![node.clone()]), "lb2", Probe::Answers);
+    let without_config = standing(&state(vec![node.clone()]), "lb2", ProbeResult::Succeeded);
     assert_eq!(
         without_config,
-        service::Standing::Out("it has applied no spec yet")
+        service::PublicationState::OutOfService("it has applied no spec yet")
     );
     Arc::make_mut(&mut node.report).own_configuration =
-        Some(hafleet_model::report::OwnConfiguration {
+        Some(hafleet_model::report::LocalConfiguration {
             author: "node lb2".into(),
             comment: String::new(),
             since_ms: 1,
             error: None,
         });
-    let with_config = standing(&state(vec![node]), "lb2", Probe::Answers);
-    assert_eq!(with_config, service::Standing::InService);
+    let with_config = standing(&state(vec![node]), "lb2", ProbeResult::Succeeded);
+    assert_eq!(with_config, service::PublicationState::InService);
 }

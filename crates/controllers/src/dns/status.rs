@@ -6,34 +6,34 @@ use std::time::{SystemTime, UNIX_EPOCH};
 use hafleet_api::{convert, v1};
 use hafleet_dns::lease::Claimant;
 use hafleet_dns::provider::Change;
-use hafleet_dns::publisher::{NamePlan, NameStatus, Round};
-use hafleet_dns::record::{Policy, RecordData};
-use hafleet_dns::service::{NodeEvidence, Standing};
+use hafleet_dns::publisher::{NamePlan, NameStatus, RoundReport};
+use hafleet_dns::record::{RoutingPolicy, RecordData};
+use hafleet_dns::service::{NodeObservation, PublicationState};
 use hafleet_dns::{Ownership, RecordSet};
 use hafleet_kit::abridged;
 use hafleet_model::NodeId;
-use hafleet_model::report::MachineTrouble;
+use hafleet_model::report::NodeCondition;
 
 /// Builds the status of all DNS names and nodes after a round.
-pub(super) fn list_of(
+pub(super) fn list_response(
     claimant: &Claimant,
-    nodes: &BTreeMap<NodeId, NodeEvidence>,
-    round: Round,
+    nodes: &BTreeMap<NodeId, NodeObservation>,
+    round: RoundReport,
 ) -> v1::ListDnsResponse {
     v1::ListDnsResponse {
         leader: claimant.node.to_string(),
         term: claimant.term.0,
-        has_majority: claimant.has_majority,
-        names: round.names.into_iter().map(name_of).collect(),
-        nodes: nodes.iter().map(|(id, node)| node_of(id, node)).collect(),
+        has_majority: claimant.has_quorum,
+        names: round.names.into_iter().map(name_message).collect(),
+        nodes: nodes.iter().map(|(id, node)| node_message(id, node)).collect(),
     }
 }
 
-pub(crate) fn plan_of(names: Vec<NamePlan>) -> v1::PlanDnsResponse {
+pub(crate) fn plan_response(names: Vec<NamePlan>) -> v1::PlanDnsResponse {
     let names = names.into_iter().map(|plan| v1::DnsNamePlan {
         zone: plan.zone,
         name: plan.name,
-        changes: plan.changes.into_iter().map(change_of).collect(),
+        changes: plan.changes.into_iter().map(change_message).collect(),
         held_back: plan.held_back,
     });
     v1::PlanDnsResponse {
@@ -41,24 +41,24 @@ pub(crate) fn plan_of(names: Vec<NamePlan>) -> v1::PlanDnsResponse {
     }
 }
 
-fn name_of(status: NameStatus) -> v1::DnsName {
+fn name_message(status: NameStatus) -> v1::DnsName {
     let last = status.last_change;
     let in_sync_at = last.and_then(|last| last.in_sync_at);
     v1::DnsName {
         zone: status.zone,
         name: status.name,
-        wanted: status.wanted.into_iter().map(record_of).collect(),
-        published: status.published.into_iter().map(record_of).collect(),
+        wanted: status.desired.into_iter().map(record_message).collect(),
+        published: status.published.into_iter().map(record_message).collect(),
         nodes: status.nodes.iter().map(ToString::to_string).collect(),
         read_at: status.read_at.map(timestamp),
         changed_at: last.map(|last| timestamp(last.at)),
         in_sync_at: in_sync_at.map(timestamp),
-        holder: status.holder.as_ref().map(holder_of),
+        holder: status.holder.as_ref().map(holder_message),
         held_back: status.held_back,
     }
 }
 
-fn holder_of(ownership: &Ownership) -> v1::DnsHolder {
+fn holder_message(ownership: &Ownership) -> v1::DnsHolder {
     v1::DnsHolder {
         fleet: ownership.fleet.to_string(),
         leader: ownership.leader.to_string(),
@@ -67,13 +67,13 @@ fn holder_of(ownership: &Ownership) -> v1::DnsHolder {
     }
 }
 
-fn node_of(id: &NodeId, node: &NodeEvidence) -> v1::DnsNode {
+fn node_message(id: &NodeId, node: &NodeObservation) -> v1::DnsNode {
     use v1::dns_node::Standing as ApiStanding;
-    let (standing, reason) = match node.standing() {
-        Standing::InService => (ApiStanding::InService, ""),
-        Standing::Draining => (ApiStanding::Draining, ""),
-        Standing::Out(reason) => (ApiStanding::Out, reason),
-        Standing::Doubtful(reason) => (ApiStanding::Doubtful, reason),
+    let (standing, reason) = match node.service_state() {
+        PublicationState::InService => (ApiStanding::InService, ""),
+        PublicationState::Draining => (ApiStanding::Draining, ""),
+        PublicationState::OutOfService(reason) => (ApiStanding::Out, reason),
+        PublicationState::Uncertain(reason) => (ApiStanding::Doubtful, reason),
     };
     v1::DnsNode {
         id: id.to_string(),
@@ -82,14 +82,14 @@ fn node_of(id: &NodeId, node: &NodeEvidence) -> v1::DnsNode {
     }
 }
 
-fn record_of(set: RecordSet) -> v1::DnsRecord {
+fn record_message(set: RecordSet) -> v1::DnsRecord {
     let (routing, weight) = match set.policy {
-        Policy::Simple => ("simple", None),
-        Policy::Multivalue => ("multivalue", None),
-        Policy::Weighted(weight) => ("weighted", Some(weight)),
-        Policy::Primary => ("primary", None),
-        Policy::Secondary => ("secondary", None),
-        Policy::Other => ("other", None),
+        RoutingPolicy::Simple => ("simple", None),
+        RoutingPolicy::Multivalue => ("multivalue", None),
+        RoutingPolicy::Weighted(weight) => ("weighted", Some(weight)),
+        RoutingPolicy::Primary => ("primary", None),
+        RoutingPolicy::Secondary => ("secondary", None),
+        RoutingPolicy::Other => ("other", None),
     };
     let (ttl, values, alias) = match set.data {
         RecordData::Values { ttl, values } => (ttl, values.into_iter().collect(), String::new()),
@@ -108,7 +108,7 @@ fn record_of(set: RecordSet) -> v1::DnsRecord {
     }
 }
 
-fn change_of(change: Change) -> v1::DnsChange {
+fn change_message(change: Change) -> v1::DnsChange {
     use v1::dns_change::Action;
     let (action, set) = match change {
         Change::Create(set) => (Action::Create, set),
@@ -117,7 +117,7 @@ fn change_of(change: Change) -> v1::DnsChange {
     };
     v1::DnsChange {
         action: action.into(),
-        record: Some(record_of(set)),
+        record: Some(record_message(set)),
     }
 }
 
@@ -127,7 +127,7 @@ fn timestamp(at: SystemTime) -> pbjson_types::Timestamp {
 }
 
 /// Returns the conditions for DNS names that are unpublished, held back or out of sync.
-pub(crate) fn name_conditions(round: &Round) -> BTreeMap<MachineTrouble, String> {
+pub(crate) fn name_conditions(round: &RoundReport) -> BTreeMap<NodeCondition, String> {
     let names = round.names.iter();
     let affected = names.filter(|name| !name.held_back.is_empty() || !name.is_in_sync());
     let (missing, outdated): (Vec<_>, Vec<_>) = affected.partition(|name| name.published.is_empty());
@@ -143,8 +143,8 @@ pub(crate) fn name_conditions(round: &Round) -> BTreeMap<MachineTrouble, String>
         ))
     };
     let kinds = [
-        (MachineTrouble::Unpublished, describe(missing)),
-        (MachineTrouble::Names, describe(outdated)),
+        (NodeCondition::Unpublished, describe(missing)),
+        (NodeCondition::Names, describe(outdated)),
     ];
     let kinds = kinds.into_iter();
     kinds

@@ -18,29 +18,29 @@ use std::time::Duration;
 
 use hafleet_cluster::{Cluster, Liveness, Role, View};
 use hafleet_identity::Credentials;
-use hafleet_model::report::MachineTrouble;
-use hafleet_state::{Activation, Outcome, Pace, Reconcile};
+use hafleet_model::report::NodeCondition;
+use hafleet_state::{Activation, Outcome, Schedule, Reconcile};
 use jiff::Timestamp;
 use tokio::sync::watch;
 use tokio::task::JoinHandle;
 
 use features::FeatureCheck;
 use resources::{RequiredResources, Resource, ResourceKind};
-use rule::{Inability, Job, Rule};
+use rule::{JobFault, Job, FitnessRule};
 
 /// Reports from leader tasks and view changes wake the loop. The timer repeats the checks of the machine.
-pub const PACE: Pace = Pace::every_ms(3_000).backoff_ms(1_000, 5_000);
+pub const SCHEDULE: Schedule = Schedule::every_ms(3_000).backoff_ms(1_000, 5_000);
 
 /// The free disk space that an agent needs to validate a configuration and to grow the store.
-pub const ROOM_BYTES: usize = 64 * 1024;
+pub const MIN_FREE_DISK_BYTES: usize = 64 * 1024;
 
 /// The number of spare file descriptors that a leader needs, for example to validate a configuration.
-const FREE_DESCRIPTORS: usize = 16;
+const SPARE_DESCRIPTORS: usize = 16;
 
 /// The handle through which leader tasks report the jobs that they cannot do. Clones share the same state.
 #[derive(Clone, Default)]
 pub struct Fitness {
-    pub(crate) inabilities: Arc<watch::Sender<BTreeMap<Job, Inability>>>,
+    pub(crate) inabilities: Arc<watch::Sender<BTreeMap<Job, JobFault>>>,
 }
 
 impl Fitness {
@@ -48,7 +48,7 @@ impl Fitness {
     pub(crate) fn set_inaccessible(
         &self,
         kind: ResourceKind,
-        resources: BTreeMap<String, Inability>,
+        resources: BTreeMap<String, JobFault>,
     ) {
         let jobs = resources.into_iter();
         let jobs = jobs.map(|(name, inability)| (Job::Access(Resource { kind, name }), inability));
@@ -58,7 +58,7 @@ impl Fitness {
         );
     }
 
-    fn set(&self, job: &Job, inability: Option<Inability>) {
+    fn set(&self, job: &Job, inability: Option<JobFault>) {
         self.replace(
             |existing| existing == job,
             inability.map(|inability| (job.clone(), inability)),
@@ -68,7 +68,7 @@ impl Fitness {
     fn replace(
         &self,
         is_replaced: impl Fn(&Job) -> bool,
-        new: impl IntoIterator<Item = (Job, Inability)>,
+        new: impl IntoIterator<Item = (Job, JobFault)>,
     ) {
         self.inabilities.send_if_modified(|current| {
             let before = current.clone();
@@ -83,12 +83,12 @@ impl Fitness {
 pub struct FitnessLoop {
     cluster: Cluster,
     view: watch::Receiver<Arc<View>>,
-    inabilities: watch::Receiver<BTreeMap<Job, Inability>>,
+    inabilities: watch::Receiver<BTreeMap<Job, JobFault>>,
     fitness: Fitness,
-    machine: Machine,
+    machine: HostCheck,
     features: FeatureCheck,
     required: RequiredResources,
-    rule: Rule,
+    rule: FitnessRule,
     published: Option<String>,
 }
 
@@ -97,7 +97,7 @@ impl FitnessLoop {
     pub fn new(
         cluster: Cluster,
         fitness: &Fitness,
-        machine: Machine,
+        machine: HostCheck,
         features: FeatureCheck,
         required: RequiredResources,
     ) -> Self {
@@ -109,58 +109,58 @@ impl FitnessLoop {
             features,
             required,
             cluster,
-            rule: Rule::default(),
+            rule: FitnessRule::default(),
             published: None,
         }
     }
 }
 
 /// Returns whether this node is the leader, and whether another node could be.
-fn standing(view: &View) -> rule::Standing {
+fn leadership_state(view: &View) -> rule::LeadershipState {
     let others = view.members.iter().filter(|member| !member.is_self);
     let mut fit =
         others.filter(|member| member.liveness == Liveness::Live && member.report.unfit.is_none());
-    rule::Standing {
-        leads: matches!(view.leadership.role, Role::Leader(_)),
+    rule::LeadershipState {
+        is_leader: matches!(view.leadership.role, Role::Leader(_)),
         is_another_fit: fit.next().is_some(),
     }
 }
 
 /// Returns the disk condition that this node already reports, without writing to the disk.
-fn disk_trouble(view: &View) -> Option<String> {
-    let conditions = &view.own()?.report.troubles;
-    conditions.get(&MachineTrouble::Disk).cloned()
+fn disk_condition(view: &View) -> Option<String> {
+    let conditions = &view.local_member()?.report.troubles;
+    conditions.get(&NodeCondition::Disk).cloned()
 }
 
 /// Checks the local resources that a leader needs: disk, file descriptors and clock.
-pub struct Machine {
+pub struct HostCheck {
     /// The agent's data directory.
-    pub data: PathBuf,
+    pub data_dir: PathBuf,
     /// This node's certificate and key.
     pub credentials: Arc<Credentials>,
     /// A disk check that timed out and is still running.
-    pub looking: Option<JoinHandle<Option<Inability>>>,
+    pub pending_check: Option<JoinHandle<Option<JobFault>>>,
 }
 
 /// How long a disk check may take before the disk counts as hung.
-const DISK_PATIENCE: Duration = Duration::from_secs(2);
+const DISK_TIMEOUT: Duration = Duration::from_secs(2);
 
-impl Machine {
+impl HostCheck {
     /// Checks that files can be written and opened. The check runs on a blocking thread, and a hung check is awaited
     /// again instead of being repeated.
-    async fn inability(&mut self) -> Option<Inability> {
-        let mut check = self.looking.take().unwrap_or_else(|| {
-            let data_dir = self.data.clone();
+    async fn check_storage(&mut self) -> Option<JobFault> {
+        let mut check = self.pending_check.take().unwrap_or_else(|| {
+            let data_dir = self.data_dir.clone();
             #[expect(clippy::disallowed_methods, reason = "at most one check runs at a time")]
-            tokio::task::spawn_blocking(move || no_room(&data_dir).or_else(|| no_descriptors(&data_dir)))
+            tokio::task::spawn_blocking(move || check_disk_space(&data_dir).or_else(|| check_descriptors(&data_dir)))
         });
-        match tokio::time::timeout(DISK_PATIENCE, &mut check).await {
+        match tokio::time::timeout(DISK_TIMEOUT, &mut check).await {
             Ok(result) => result.ok().flatten(),
             Err(_) => {
-                self.looking = Some(check);
-                Some(Inability::Hanging(format!(
+                self.pending_check = Some(check);
+                Some(JobFault::Hung(format!(
                     "the disk that holds {} is not responding",
-                    self.data.display()
+                    self.data_dir.display()
                 )))
             }
         }
@@ -168,10 +168,10 @@ impl Machine {
 
     /// Checks that this node's certificate is valid at `now`. If it is not, the clock may be wrong, and the node would
     /// reject valid certificates of its callers.
-    fn out_of_time(&self, now: Timestamp) -> Option<Inability> {
-        let facts = self.credentials.facts();
+    fn check_clock(&self, now: Timestamp) -> Option<JobFault> {
+        let facts = self.credentials.certificate_details();
         (now < facts.not_before || now > facts.not_after).then(|| {
-            Inability::Refused(format!(
+            JobFault::Denied(format!(
                 "this node's certificate is not valid at the system time {now}: it is valid from {} to {}",
                 facts.not_before, facts.not_after
             ))
@@ -181,14 +181,14 @@ impl Machine {
 
 /// Checks for free disk space by writing a temporary file. Waiting for a real write to fail would be too late, because
 /// a user's change would be rejected.
-fn no_room(data_dir: &Path) -> Option<Inability> {
+fn check_disk_space(data_dir: &Path) -> Option<JobFault> {
     let result = tempfile::tempfile_in(data_dir).and_then(|mut file| {
-        file.write_all(&[0; ROOM_BYTES])?;
+        file.write_all(&[0; MIN_FREE_DISK_BYTES])?;
         // A hung disk still accepts buffered writes, so only a sync detects it.
         file.sync_data()
     });
     let reason = result.err()?;
-    Some(Inability::Refused(format!(
+    Some(JobFault::Denied(format!(
         "cannot write to {}: {reason}; free disk space or repair the file system",
         data_dir.display()
     )))
@@ -196,14 +196,14 @@ fn no_room(data_dir: &Path) -> Option<Inability> {
 
 /// Checks for spare file descriptors by opening some. With only one or two left, a leader would pass the disk check but
 /// reject every spec, because it could not run HAProxy.
-fn no_descriptors(data_dir: &Path) -> Option<Inability> {
+fn check_descriptors(data_dir: &Path) -> Option<JobFault> {
     let opened = File::open(data_dir).and_then(|file| {
-        let duplicates = (1..FREE_DESCRIPTORS).map(|_| file.try_clone());
+        let duplicates = (1..SPARE_DESCRIPTORS).map(|_| file.try_clone());
         duplicates.collect::<Result<Vec<_>, _>>()
     });
     let reason = opened.err()?;
-    Some(Inability::Refused(format!(
-        "fewer than {FREE_DESCRIPTORS} file descriptors are available: {reason}; raise LimitNOFILE= in the agent's unit"
+    Some(JobFault::Denied(format!(
+        "fewer than {SPARE_DESCRIPTORS} file descriptors are available: {reason}; raise LimitNOFILE= in the agent's unit"
     )))
 }
 
@@ -219,16 +219,16 @@ impl Reconcile for FitnessLoop {
     }
 
     async fn reconcile(&mut self, activation: Activation) -> Outcome {
-        let leadership = standing(&self.view.borrow_and_update());
-        if activation == Activation::Timer || !leadership.leads {
-            let storage_fault = match self.cluster.storage_trouble() {
-                Some(error) => Some(Inability::Refused(error)),
-                None if leadership.leads => self.machine.inability().await,
-                None => disk_trouble(&self.view.borrow()).map(Inability::Refused),
+        let leadership = leadership_state(&self.view.borrow_and_update());
+        if activation == Activation::Timer || !leadership.is_leader {
+            let storage_fault = match self.cluster.storage_error() {
+                Some(error) => Some(JobFault::Denied(error)),
+                None if leadership.is_leader => self.machine.check_storage().await,
+                None => disk_condition(&self.view.borrow()).map(JobFault::Denied),
             };
             self.fitness.set(&Job::Storage, storage_fault);
-            let host = leadership.leads.then_some(&self.machine);
-            let clock_fault = host.and_then(|host| host.out_of_time(Timestamp::now()));
+            let host = leadership.is_leader.then_some(&self.machine);
+            let clock_fault = host.and_then(|host| host.check_clock(Timestamp::now()));
             self.fitness.set(&Job::Identity, clock_fault);
         }
         let mut inabilities = self.inabilities.borrow_and_update().clone();
@@ -248,7 +248,7 @@ impl Reconcile for FitnessLoop {
                 None => tracing::info!("this node is fit to lead again"),
             }
             self.published.clone_from(&unfit);
-            self.cluster.report(|report| report.unfit = unfit);
+            self.cluster.update_report(|report| report.unfit = unfit);
         }
         match self.rule.due() {
             Some(until) if until > now => Outcome::Deferred {

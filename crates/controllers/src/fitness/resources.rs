@@ -8,7 +8,7 @@ use hafleet_cluster::{Liveness, View};
 use hafleet_discovery::Query;
 use hafleet_haproxy::elb;
 use hafleet_model::spec::{LoadedSpec, PublishedName};
-use hafleet_model::{Digest, DocumentKind, FleetName, Stamp};
+use hafleet_model::{Digest, DocumentKind, FleetName, RevisionId};
 use hafleet_state::Fleet;
 
 /// The number of hexadecimal digits that identify a resource in gossip.
@@ -53,14 +53,14 @@ pub(crate) enum Probe {
 }
 
 /// The revisions of the spec and of the overrides, which hold the canary spec.
-pub(crate) type Revisions = [Option<Stamp>; 2];
+pub(crate) type Revisions = [Option<RevisionId>; 2];
 
 pub(crate) fn revisions(fleet: &Fleet) -> Revisions {
     let cluster = &fleet.cluster;
     [DocumentKind::Spec, DocumentKind::Overrides].map(|kind| {
         let newest = cluster.document(kind);
         let newest = newest.borrow();
-        newest.as_ref().map(|document| document.stamp())
+        newest.as_ref().map(|document| document.revision_id())
     })
 }
 
@@ -108,7 +108,7 @@ fn probes(loaded: &LoadedSpec, fleet: &FleetName) -> Vec<(Resource, Probe)> {
     let mut add = |kind, name, probe| probes.push((Resource { kind, name }, probe));
     for backend in &spec.backends {
         for source in &backend.sources {
-            let query = Query::of(source, &backend.name, &spec, fleet.as_str());
+            let query = Query::from_source(source, &backend.name, &spec, fleet.as_str());
             let name = query.to_string();
             if let Query::Ec2(query) = query {
                 add(ResourceKind::Source, name, Probe::Source(query));

@@ -11,17 +11,17 @@ use tokio::time::Instant;
 use super::resources::Resource;
 
 /// How long access must be denied before the leader steps down. This tolerates a renewal of credentials.
-const REFUSED_FOR: Duration = Duration::from_secs(3);
+const DENIED_GRACE_PERIOD: Duration = Duration::from_secs(3);
 /// How long a disk must keep hanging after its check has timed out.
-const HANGING_FOR: Duration = Duration::from_millis(500);
+const HUNG_GRACE_PERIOD: Duration = Duration::from_millis(500);
 /// How long a service must be unreachable. This is long because no other node can do better if the service itself is
 /// down.
-const UNREACHABLE_FOR: Duration = Duration::from_secs(30);
+const UNREACHABLE_GRACE_PERIOD: Duration = Duration::from_secs(30);
 /// How long a node stays unfit after it first steps down. The hold doubles each further time.
-const FIRST_HOLD: Duration = Duration::from_secs(600);
-const LONGEST_HOLD: Duration = Duration::from_secs(7_200);
+const INITIAL_HOLD: Duration = Duration::from_secs(600);
+const MAX_HOLD: Duration = Duration::from_secs(7_200);
 /// How long a node must lead without faults before the hold is reset to its initial length.
-const ABLE_FOR: Duration = Duration::from_secs(60);
+const HOLD_RESET_PERIOD: Duration = Duration::from_secs(60);
 
 /// A duty of the leader that depends on the node's own resources.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
@@ -45,84 +45,84 @@ impl Job {
 
 /// The reason why this node cannot do a job, with a message for users.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum Inability {
+pub enum JobFault {
     /// Credentials are missing or insufficient, or the operating system rejects the operation.
-    Refused(String),
+    Denied(String),
     /// The disk does not respond.
-    Hanging(String),
+    Hung(String),
     /// A remote service does not respond.
     Unreachable(String),
 }
 
 /// The part of the cluster view that affects the decision.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) struct Standing {
-    pub(crate) leads: bool,
+pub(crate) struct LeadershipState {
+    pub(crate) is_leader: bool,
     /// Whether a live node other than this one could lead.
     pub(crate) is_another_fit: bool,
 }
 
 /// Tracks the grace periods of faults, and the hold during which a node that stepped down stays unfit.
 #[derive(Debug)]
-pub(crate) struct Rule {
+pub(crate) struct FitnessRule {
     /// The time at which each job started to fail.
-    since: BTreeMap<Job, Instant>,
+    failing_since: BTreeMap<Job, Instant>,
     /// The job that made this node unfit, the reason, and the end of the hold.
     unfit: Option<(Job, String, Instant)>,
     /// The length of the next hold. It grows each time the node steps down, until the node leads without faults for a
     /// while.
     holds: Backoff,
     /// The time since which this node has led without faults.
-    able_since: Option<Instant>,
+    healthy_since: Option<Instant>,
     due: Option<Instant>,
 }
 
-impl Default for Rule {
+impl Default for FitnessRule {
     fn default() -> Self {
         Self {
-            since: BTreeMap::new(),
+            failing_since: BTreeMap::new(),
             unfit: None,
-            holds: Backoff::new(FIRST_HOLD, LONGEST_HOLD),
-            able_since: None,
+            holds: Backoff::new(INITIAL_HOLD, MAX_HOLD),
+            healthy_since: None,
             due: None,
         }
     }
 }
 
-impl Inability {
+impl JobFault {
     /// Converts an error that may depend on this node's credentials or network. Other errors affect every node alike.
-    pub(crate) fn of_aws(error: &SourceError) -> Option<Self> {
+    pub(crate) fn from_aws(error: &SourceError) -> Option<Self> {
         match error {
-            SourceError::Refused { .. } => Some(Self::Refused(error.to_string())),
+            SourceError::Denied { .. } => Some(Self::Denied(error.to_string())),
             SourceError::Unreachable { .. } => Some(Self::Unreachable(error.to_string())),
             _ => None,
         }
     }
 
-    fn grace(&self) -> Duration {
+    fn grace_period(&self) -> Duration {
         match self {
-            Self::Refused(_) => REFUSED_FOR,
-            Self::Hanging(_) => HANGING_FOR,
-            Self::Unreachable(_) => UNREACHABLE_FOR,
+            Self::Denied(_) => DENIED_GRACE_PERIOD,
+            Self::Hung(_) => HUNG_GRACE_PERIOD,
+            Self::Unreachable(_) => UNREACHABLE_GRACE_PERIOD,
         }
     }
 }
 
-impl fmt::Display for Inability {
+impl fmt::Display for JobFault {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
-            Self::Refused(reason) | Self::Hanging(reason) | Self::Unreachable(reason) => f.write_str(reason),
+            Self::Denied(reason) | Self::Hung(reason) | Self::Unreachable(reason) => f.write_str(reason),
         }
     }
 }
 
-impl Rule {
+impl FitnessRule {
     /// Returns the reason why this node is unfit at `now`, or `None` if it is fit.
     pub(crate) fn decide(
         &mut self,
         now: Instant,
-        leadership: Standing,
-        faults: &BTreeMap<Job, Inability>,
+        leadership: LeadershipState,
+        faults: &BTreeMap<Job, JobFault>,
     ) -> Option<String> {
         self.due = None;
         if let Some((_, reason, until)) = &self.unfit {
@@ -132,25 +132,25 @@ impl Rule {
             }
             // The hold is over, so earlier faults must be detected again.
             self.unfit = None;
-            self.since.clear();
+            self.failing_since.clear();
         }
-        if !leadership.leads {
-            self.since.clear();
-            self.able_since = None;
+        if !leadership.is_leader {
+            self.failing_since.clear();
+            self.healthy_since = None;
             // A follower with a failing store would have to step down as soon as it was elected. Reporting the fault
             // also shows why it is not replicating.
             let storage_fault = faults.get(&Job::Storage);
             let storage_fault = storage_fault.filter(|_| leadership.is_another_fit);
-            return storage_fault.map(Inability::to_string);
+            return storage_fault.map(JobFault::to_string);
         }
-        self.note_able(now, faults.is_empty());
-        self.since.retain(|job, _| faults.contains_key(job));
+        self.record_health(now, faults.is_empty());
+        self.failing_since.retain(|job, _| faults.contains_key(job));
         for job in faults.keys() {
-            self.since.entry(job.clone()).or_insert(now);
+            self.failing_since.entry(job.clone()).or_insert(now);
         }
         let deadlines = faults.iter().filter_map(|(job, fault)| {
-            let since = self.since.get(job)?;
-            Some((*since + fault.grace(), job, fault))
+            let since = self.failing_since.get(job)?;
+            Some((*since + fault.grace_period(), job, fault))
         });
         let (deadline, job, fault) = deadlines.min_by_key(|(deadline, ..)| *deadline)?;
         if now < deadline {
@@ -160,7 +160,7 @@ impl Rule {
         if !leadership.is_another_fit {
             return None;
         }
-        let until = now + self.holds.failed();
+        let until = now + self.holds.next_delay();
         let reason = fault.to_string();
         self.unfit = Some((job.clone(), reason.clone(), until));
         self.due = Some(until);
@@ -175,12 +175,12 @@ impl Rule {
         }
     }
 
-    fn note_able(&mut self, now: Instant, is_healthy: bool) {
+    fn record_health(&mut self, now: Instant, is_healthy: bool) {
         match is_healthy {
-            false => self.able_since = None,
+            false => self.healthy_since = None,
             true => {
-                let since = *self.able_since.get_or_insert(now);
-                if now.saturating_duration_since(since) >= ABLE_FOR {
+                let since = *self.healthy_since.get_or_insert(now);
+                if now.saturating_duration_since(since) >= HOLD_RESET_PERIOD {
                     self.holds.reset();
                 }
             }

@@ -9,31 +9,31 @@ fn zone() -> Job {
 }
 
 /// A rule with its inputs. Times are in seconds since `start`.
-struct World {
-    rule: Rule,
+struct Fixture {
+    rule: FitnessRule,
     start: Instant,
-    standing: Standing,
-    inabilities: BTreeMap<Job, Inability>,
+    leadership: LeadershipState,
+    faults: BTreeMap<Job, JobFault>,
 }
 
-impl World {
+impl Fixture {
     /// Creates a leader that is denied access to a zone, while another node is fit to lead.
-    fn refused() -> Self {
-        let refused = Inability::Refused("no credentials".into());
+    fn denied_leader() -> Self {
+        let refused = JobFault::Denied("no credentials".into());
         Self {
-            rule: Rule::default(),
+            rule: FitnessRule::default(),
             start: Instant::now(),
-            standing: Standing {
-                leads: true,
+            leadership: LeadershipState {
+                is_leader: true,
                 is_another_fit: true,
             },
-            inabilities: [(zone(), refused)].into(),
+            faults: [(zone(), refused)].into(),
         }
     }
 
-    fn at(&mut self, secs: u64) -> Option<String> {
+    fn decide_at(&mut self, secs: u64) -> Option<String> {
         let now = self.start + Duration::from_secs(secs);
-        self.rule.decide(now, self.standing, &self.inabilities)
+        self.rule.decide(now, self.leadership, &self.faults)
     }
 
     fn due(&self) -> Option<u64> {
@@ -44,109 +44,109 @@ impl World {
 
 #[test]
 fn denied_leader_steps_down_and_stays_unfit_during_hold() {
-    let mut fixture = World::refused();
-    assert_eq!((fixture.at(0), fixture.due()), (None, Some(3)));
-    assert_eq!(fixture.at(2), None);
-    assert_eq!(fixture.at(3).as_deref(), Some("no credentials"));
-    fixture.standing.leads = false;
-    fixture.inabilities.clear();
-    assert!(fixture.at(4).is_some(), "the hold outlasts the fault");
-    assert!(fixture.at(602).is_some());
-    assert_eq!(fixture.at(603), None);
+    let mut fixture = Fixture::denied_leader();
+    assert_eq!((fixture.decide_at(0), fixture.due()), (None, Some(3)));
+    assert_eq!(fixture.decide_at(2), None);
+    assert_eq!(fixture.decide_at(3).as_deref(), Some("no credentials"));
+    fixture.leadership.is_leader = false;
+    fixture.faults.clear();
+    assert!(fixture.decide_at(4).is_some(), "the hold outlasts the fault");
+    assert!(fixture.decide_at(602).is_some());
+    assert_eq!(fixture.decide_at(603), None);
 }
 
 #[test]
 fn unreachable_has_longer_grace_period_than_denied() {
-    let mut fixture = World::refused();
-    let unreachable = Inability::Unreachable("no answer".into());
-    fixture.inabilities = [(zone(), unreachable)].into();
-    assert_eq!((fixture.at(0), fixture.due()), (None, Some(30)));
-    assert_eq!(fixture.at(29), None);
-    assert!(fixture.at(30).is_some());
+    let mut fixture = Fixture::denied_leader();
+    let unreachable = JobFault::Unreachable("no answer".into());
+    fixture.faults = [(zone(), unreachable)].into();
+    assert_eq!((fixture.decide_at(0), fixture.due()), (None, Some(30)));
+    assert_eq!(fixture.decide_at(29), None);
+    assert!(fixture.decide_at(30).is_some());
 }
 
 #[test]
 fn transient_fault_restarts_grace_period() {
-    let mut fixture = World::refused();
-    let faults = fixture.inabilities.clone();
-    fixture.at(0);
-    fixture.inabilities.clear();
-    assert_eq!((fixture.at(2), fixture.due()), (None, None));
-    fixture.inabilities = faults;
-    assert_eq!((fixture.at(4), fixture.due()), (None, Some(7)));
+    let mut fixture = Fixture::denied_leader();
+    let faults = fixture.faults.clone();
+    fixture.decide_at(0);
+    fixture.faults.clear();
+    assert_eq!((fixture.decide_at(2), fixture.due()), (None, None));
+    fixture.faults = faults;
+    assert_eq!((fixture.decide_at(4), fixture.due()), (None, Some(7)));
 }
 
 #[test]
 fn leader_steps_down_only_when_another_node_is_fit() {
-    let mut fixture = World::refused();
-    fixture.standing.is_another_fit = false;
-    assert_eq!(fixture.at(0), None);
-    assert_eq!(fixture.at(1_000), None);
-    fixture.standing.is_another_fit = true;
-    assert!(fixture.at(1_001).is_some());
+    let mut fixture = Fixture::denied_leader();
+    fixture.leadership.is_another_fit = false;
+    assert_eq!(fixture.decide_at(0), None);
+    assert_eq!(fixture.decide_at(1_000), None);
+    fixture.leadership.is_another_fit = true;
+    assert!(fixture.decide_at(1_001).is_some());
 }
 
 #[test]
 fn hold_ends_and_grace_period_restarts_without_fit_peers() {
-    let mut fixture = World::refused();
-    fixture.at(0);
-    assert!(fixture.at(3).is_some());
-    fixture.standing.is_another_fit = false;
-    assert_eq!(fixture.at(5), None);
-    fixture.standing.is_another_fit = true;
+    let mut fixture = Fixture::denied_leader();
+    fixture.decide_at(0);
+    assert!(fixture.decide_at(3).is_some());
+    fixture.leadership.is_another_fit = false;
+    assert_eq!(fixture.decide_at(5), None);
+    fixture.leadership.is_another_fit = true;
     assert_eq!(
-        fixture.at(7),
+        fixture.decide_at(7),
         None,
         "two nodes that become fit together must not both step down immediately"
     );
-    assert!(fixture.at(8).is_some());
+    assert!(fixture.decide_at(8).is_some());
 }
 
 #[test]
 fn hold_doubles_and_resets_after_healthy_period() {
-    let mut fixture = World::refused();
-    let faults = fixture.inabilities.clone();
+    let mut fixture = Fixture::denied_leader();
+    let faults = fixture.faults.clone();
     let mut now = 0;
     for hold in [600, 1_200, 2_400] {
-        fixture.at(now);
-        assert!(fixture.at(now + 3).is_some());
+        fixture.decide_at(now);
+        assert!(fixture.decide_at(now + 3).is_some());
         assert_eq!(fixture.due(), Some(now + 3 + hold));
         now += 3 + hold;
     }
-    fixture.inabilities.clear();
-    fixture.at(now);
-    fixture.at(now + 60);
-    fixture.inabilities = faults;
-    fixture.at(now + 61);
-    assert!(fixture.at(now + 64).is_some());
+    fixture.faults.clear();
+    fixture.decide_at(now);
+    fixture.decide_at(now + 60);
+    fixture.faults = faults;
+    fixture.decide_at(now + 61);
+    assert!(fixture.decide_at(now + 64).is_some());
     assert_eq!(fixture.due(), Some(now + 64 + 600));
 }
 
 #[test]
 fn follower_is_unfit_only_while_its_store_fails() {
-    let mut fixture = World::refused();
-    fixture.standing.leads = false;
-    assert_eq!(fixture.at(0), None, "a follower needs no access to zones");
-    let fault = Inability::Refused("read-only".into());
-    fixture.inabilities = [(Job::Storage, fault)].into();
-    assert_eq!(fixture.at(1).as_deref(), Some("read-only"));
-    fixture.standing.is_another_fit = false;
-    assert_eq!(fixture.at(2), None, "the fleet needs a leader");
-    fixture.standing.is_another_fit = true;
-    assert!(fixture.at(3).is_some());
-    fixture.inabilities.clear();
-    assert_eq!(fixture.at(4), None);
+    let mut fixture = Fixture::denied_leader();
+    fixture.leadership.is_leader = false;
+    assert_eq!(fixture.decide_at(0), None, "a follower needs no access to zones");
+    let fault = JobFault::Denied("read-only".into());
+    fixture.faults = [(Job::Storage, fault)].into();
+    assert_eq!(fixture.decide_at(1).as_deref(), Some("read-only"));
+    fixture.leadership.is_another_fit = false;
+    assert_eq!(fixture.decide_at(2), None, "the fleet needs a leader");
+    fixture.leadership.is_another_fit = true;
+    assert!(fixture.decide_at(3).is_some());
+    fixture.faults.clear();
+    assert_eq!(fixture.decide_at(4), None);
 }
 
 #[test]
 fn hold_ends_when_its_resource_leaves_the_spec() {
-    let mut fixture = World::refused();
-    fixture.at(0);
-    assert!(fixture.at(3).is_some());
-    fixture.standing.leads = false;
-    fixture.inabilities.clear();
+    let mut fixture = Fixture::denied_leader();
+    fixture.decide_at(0);
+    assert!(fixture.decide_at(3).is_some());
+    fixture.leadership.is_leader = false;
+    fixture.faults.clear();
     fixture.rule.release_unless(|_| true);
-    assert!(fixture.at(4).is_some());
+    assert!(fixture.decide_at(4).is_some());
     fixture.rule.release_unless(|_| false);
-    assert_eq!(fixture.at(5), None);
+    assert_eq!(fixture.decide_at(5), None);
 }

@@ -1,13 +1,13 @@
 use std::time::{Duration, SystemTime};
 
-use hafleet_identity::{Authority, IdentityFiles, IssueRequest};
+use hafleet_identity::{RootCa, IdentityFiles, IssueRequest};
 use hafleet_model::{FleetName, NodeId};
 
 use super::*;
 
-fn machine(data_dir: PathBuf) -> Machine {
+fn host_check(data_dir: PathBuf) -> HostCheck {
     hafleet_identity::install_default_provider();
-    let root_ca = Authority::create(FleetName::new("shop").unwrap()).unwrap();
+    let root_ca = RootCa::create(FleetName::new("shop").unwrap()).unwrap();
     let request = IssueRequest::node(NodeId::new("n1").unwrap(), Vec::new());
     let issued = root_ca.issue(&request).unwrap();
     let pem = [
@@ -18,9 +18,9 @@ fn machine(data_dir: PathBuf) -> Machine {
     .map(str::as_bytes);
     let files = IdentityFiles::from_directory(&data_dir);
     let credentials = Credentials::from_pem(pem, &files, SystemTime::now()).unwrap();
-    Machine {
-        looking: None,
-        data: data_dir,
+    HostCheck {
+        pending_check: None,
+        data_dir,
         credentials: Arc::new(credentials),
     }
 }
@@ -28,9 +28,9 @@ fn machine(data_dir: PathBuf) -> Machine {
 #[test]
 fn disk_check_names_unwritable_directory() {
     let directory = tempfile::tempdir().unwrap();
-    assert_eq!(no_room(directory.path()), None);
+    assert_eq!(check_disk_space(directory.path()), None);
     let missing = directory.path().join("gone");
-    let Some(Inability::Refused(reason)) = no_room(&missing) else {
+    let Some(JobFault::Denied(reason)) = check_disk_space(&missing) else {
         panic!("the disk check passed for a missing directory");
     };
     assert!(reason.contains(missing.to_str().unwrap()), "{reason}");
@@ -38,12 +38,12 @@ fn disk_check_names_unwritable_directory() {
 
 #[test]
 fn clock_check_reports_time_outside_certificate_validity() {
-    let machine = machine(PathBuf::from("/"));
+    let machine = host_check(PathBuf::from("/"));
     let now = Timestamp::now();
-    assert_eq!(machine.out_of_time(now), None);
+    assert_eq!(machine.check_clock(now), None);
     let day = Duration::from_secs(86_400);
     for skewed in [now - day, now + day * 800] {
-        let Some(Inability::Refused(reason)) = machine.out_of_time(skewed) else {
+        let Some(JobFault::Denied(reason)) = machine.check_clock(skewed) else {
             panic!("{skewed} is within the certificate's validity period");
         };
         assert!(reason.contains(&skewed.to_string()), "{reason}");

@@ -8,60 +8,60 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use hafleet_aws::ConnectEc2;
+use hafleet_aws::Ec2Factory;
 use hafleet_cluster::{View, WriteError};
 use hafleet_model::overrides::{Provenance, Removal, RemovalReason};
 use hafleet_model::{Overrides, Term, with_causes};
 use hafleet_state::{
-    Author, Fleet, LeaderTask, Outcome, OverridesUpdate, Pace, UpdateError, clocks, now_ms,
+    Author, Fleet, LeaderTask, Outcome, OverridesUpdate, Schedule, UpdateError, clocks, now_ms,
 };
 use tokio::sync::watch;
 use tokio::time::Instant;
 
-use super::instances::Instances;
-use super::plan::{self, Step};
+use super::instances::TerminationTracker;
+use super::plan::{self, MembershipChange};
 
 /// View changes wake the task. The timer handles retention expiry and EC2 polling.
-pub const PACE: Pace = Pace::every_ms(5_000).backoff_ms(2_000, 30_000);
+pub const SCHEDULE: Schedule = Schedule::every_ms(5_000).backoff_ms(2_000, 30_000);
 
 /// The retry delay while the last change is not known to be stored by a quorum.
-const UNSETTLED: Duration = Duration::from_secs(2);
+const UNCOMMITTED_RETRY_DELAY: Duration = Duration::from_secs(2);
 
 /// The leader task that readmits and removes nodes.
 pub struct MembersController {
     fleet: Fleet,
     view: watch::Receiver<Arc<View>>,
-    instances: Instances,
+    terminations: TerminationTracker,
     /// How long a dead node remains a member.
     retention: Duration,
-    clock: Steady,
+    clock: ClockJumpDetector,
 }
 
 impl MembersController {
     /// Creates the controller, which removes members that have been dead for longer than `retention`.
-    pub fn new(fleet: &Fleet, retention: Duration, ec2: ConnectEc2) -> Self {
+    pub fn new(fleet: &Fleet, retention: Duration, ec2: Ec2Factory) -> Self {
         Self {
             fleet: fleet.clone(),
             view: fleet.cluster.view(),
-            instances: Instances::new(ec2),
+            terminations: TerminationTracker::new(ec2),
             retention,
-            clock: Steady::default(),
+            clock: ClockJumpDetector::default(),
         }
     }
 
     /// Queries EC2 about the dead members and returns the next membership change.
-    async fn next(&mut self) -> Option<Step> {
+    async fn plan_change(&mut self) -> Option<MembershipChange> {
         let view = Arc::clone(&self.view.borrow_and_update());
-        let dead = plan::missed_instances(&view);
-        let terminated = self.instances.terminated(dead).await;
+        let dead = plan::dead_instances(&view);
+        let terminated = self.terminations.terminated(dead).await;
         let removed = &self.fleet.overrides.newest().value.removed;
-        let is_clock_stable = self.clock.is_for(self.retention, Instant::now(), now_ms());
-        let is_clock_in_sync = !clocks::apart(&view).contains_key(&self.fleet.node);
+        let is_clock_stable = self.clock.is_stable_for(self.retention, Instant::now(), now_ms());
+        let is_clock_in_sync = !clocks::skews(&view).contains_key(&self.fleet.node);
         let retention = match is_clock_stable && is_clock_in_sync {
             true => self.retention,
             false => Duration::MAX,
         };
-        plan::next(&view, removed, terminated, retention, now_ms())
+        plan::next_change(&view, removed, terminated, retention, now_ms())
     }
 
     fn author(&self) -> String {
@@ -72,16 +72,16 @@ impl MembersController {
     async fn recover_quorum(&mut self) -> Outcome {
         let view = Arc::clone(&self.view.borrow());
         let terminated = self
-            .instances
-            .terminated(plan::missed_instances(&view))
+            .terminations
+            .terminated(plan::dead_instances(&view))
             .await;
         match plan::recovery(&view, terminated) {
-            Some(change) => self.take(&change, true).await,
-            None => Outcome::Inert("the new nodes are not admitted, so there is no quorum"),
+            Some(change) => self.apply(&change, true).await,
+            None => Outcome::Idle("the new nodes are not admitted, so there is no quorum"),
         }
     }
 
-    async fn take(&self, change: &Step, force: bool) -> Outcome {
+    async fn apply(&self, change: &MembershipChange, force: bool) -> Outcome {
         tracing::info!(step = ?change, "changing the fleet's membership");
         let author = self.author();
         let rewrite = |stored: &Overrides| Ok(rewrite(stored, change, &author, now_ms()));
@@ -102,11 +102,11 @@ impl MembersController {
                 until: Instant::now(),
                 reason: "more nodes may need to be readmitted or removed",
             },
-            Err(UpdateError::Write(WriteError::NotLeader { .. } | WriteError::Overtaken)) => {
-                Outcome::Inert("another node became the leader")
+            Err(UpdateError::Write(WriteError::NotLeader { .. } | WriteError::Superseded)) => {
+                Outcome::Idle("another node became the leader")
             }
-            Err(UpdateError::Write(WriteError::NoMajority { .. })) => {
-                Outcome::Inert("removing a node requires a quorum")
+            Err(UpdateError::Write(WriteError::NoQuorum { .. })) => {
+                Outcome::Idle("removing a node requires a quorum")
             }
             Err(error) => Outcome::Failed(with_causes(&error)),
         }
@@ -115,7 +115,7 @@ impl MembersController {
 
 impl LeaderTask for MembersController {
     const NAME: &'static str = "members";
-    const CATCH_UP: Option<Duration> = None;
+    const CATCH_UP_DELAY: Option<Duration> = None;
 
     async fn changed(&mut self) {
         if self.view.changed().await.is_err() {
@@ -133,32 +133,32 @@ impl LeaderTask for MembersController {
         if view.lacks_admitted_members() {
             return self.recover_quorum().await;
         }
-        if !view.has_majority() {
-            return Outcome::Inert("removing a node requires a quorum");
+        if !view.has_quorum() {
+            return Outcome::Idle("removing a node requires a quorum");
         }
-        if let Err(error) = self.fleet.cluster.draw_origin(&self.author()).await {
+        if let Err(error) = self.fleet.cluster.ensure_origin(&self.author()).await {
             return Outcome::Failed(with_causes(&error));
         }
-        let Some(change) = self.next().await else {
+        let Some(change) = self.plan_change().await else {
             return Outcome::Done;
         };
-        if !self.fleet.overrides.is_settled(&self.author()).await {
-            return Outcome::later(UNSETTLED, "waiting for a quorum to store the last change");
+        if !self.fleet.overrides.ensure_committed(&self.author()).await {
+            return Outcome::defer(UNCOMMITTED_RETRY_DELAY, "waiting for a quorum to store the last change");
         }
-        self.take(&change, false).await
+        self.apply(&change, false).await
     }
 }
 
 /// Applies `change` to `stored`. Returns `None` if it is already in effect.
-fn rewrite(stored: &Overrides, change: &Step, author: &str, now_ms: i64) -> Option<OverridesUpdate> {
+fn rewrite(stored: &Overrides, change: &MembershipChange, author: &str, now_ms: i64) -> Option<OverridesUpdate> {
     let mut overrides = stored.clone();
     let comment = match change {
-        Step::TakeIn { node } => {
+        MembershipChange::Readmit { node } => {
             let removal = overrides.removed.remove(node)?;
             format!("{node} is back, and was {}", removal.reason.as_str())
         }
-        Step::Remove { node, .. } if stored.removed.contains_key(node) => return None,
-        Step::Remove {
+        MembershipChange::Remove { node, .. } if stored.removed.contains_key(node) => return None,
+        MembershipChange::Remove {
             node,
             generation,
             reason,
@@ -188,25 +188,25 @@ fn rewrite(stored: &Overrides, change: &Step, author: &str, now_ms: i64) -> Opti
 
 /// The difference between elapsed wall-clock and monotonic time above which the clock counts as having jumped, because
 /// it was set or the machine was suspended.
-const JUMP_MS: u64 = 10_000;
+const MAX_CLOCK_DRIFT_MS: u64 = 10_000;
 
 /// Detects jumps of the wall clock.
 ///
 /// Last-seen times use the wall clock, so after a jump they do not show how long a node has been dead.
 #[derive(Debug, Default)]
-struct Steady {
+struct ClockJumpDetector {
     last: Option<(Instant, i64)>,
     jumped_at: Option<Instant>,
 }
 
-impl Steady {
+impl ClockJumpDetector {
     /// Records that the wall clock shows `now_ms` at `now`, and returns whether no jump was detected within the last
     /// `span`.
-    fn is_for(&mut self, span: Duration, now: Instant, now_ms: i64) -> bool {
+    fn is_stable_for(&mut self, span: Duration, now: Instant, now_ms: i64) -> bool {
         if let Some((at, ms)) = self.last.replace((now, now_ms)) {
             let elapsed_ms = i64::try_from((now - at).as_millis()).unwrap_or(i64::MAX);
             let drift_ms = now_ms.saturating_sub(ms).saturating_sub(elapsed_ms);
-            if drift_ms.unsigned_abs() > JUMP_MS {
+            if drift_ms.unsigned_abs() > MAX_CLOCK_DRIFT_MS {
                 tracing::warn!(
                     seconds = drift_ms / 1_000,
                     "the system clock jumped; suspending the expiry of dead nodes"
@@ -225,10 +225,10 @@ mod tests {
     #[test]
     fn clock_is_unstable_for_a_full_span_after_a_jump() {
         let (start, day) = (Instant::now(), Duration::from_secs(86_400));
-        let mut detector = Steady::default();
+        let mut detector = ClockJumpDetector::default();
         let mut is_stable = |seconds: u64, clock_s: i64| {
             let now = start + Duration::from_secs(seconds);
-            detector.is_for(day, now, clock_s * 1_000)
+            detector.is_stable_for(day, now, clock_s * 1_000)
         };
         assert!(is_stable(0, 0) && is_stable(5, 5) && is_stable(10, 18));
         assert!(!is_stable(15, 900_000), "forward jump");

@@ -4,39 +4,39 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
-use hafleet_aws::{AskEc2, ConnectEc2, Ec2Settings};
+use hafleet_aws::{Ec2Api, Ec2Factory, Ec2Settings};
 use hafleet_model::{NodeId, with_causes};
 use tokio::time::Instant;
 
 use crate::instance::Ec2Instance;
 
 /// The interval between queries while any node is dead. AWS rate-limits API calls.
-const INTERVAL: Duration = Duration::from_secs(30);
+const POLL_INTERVAL: Duration = Duration::from_secs(30);
 /// The delay after a failed query.
-const RETRY: Duration = Duration::from_secs(5);
+const RETRY_DELAY: Duration = Duration::from_secs(5);
 /// The timeout for querying all regions.
-const TIMEOUT: Duration = Duration::from_secs(20);
+const QUERY_TIMEOUT: Duration = Duration::from_secs(20);
 
 /// Tracks which dead nodes EC2 reports as terminated.
 ///
 /// Only an explicit `terminated` state counts. An error, or an instance that is missing from the response, proves
 /// nothing.
-pub(super) struct Instances {
-    ec2: Arc<dyn AskEc2>,
+pub(super) struct TerminationTracker {
+    ec2: Arc<dyn Ec2Api>,
     /// The earliest time at which the last query may be repeated, and the instances that it covered.
-    asked: Option<(Instant, BTreeMap<Ec2Instance, NodeId>)>,
+    last_query: Option<(Instant, BTreeMap<Ec2Instance, NodeId>)>,
     terminated: BTreeSet<NodeId>,
 }
 
-impl Instances {
-    pub(super) fn new(ec2: ConnectEc2) -> Self {
+impl TerminationTracker {
+    pub(super) fn new(ec2: Ec2Factory) -> Self {
         let settings = Ec2Settings {
             lifecycle: false,
             ..Ec2Settings::default()
         };
         Self {
             ec2: ec2(settings),
-            asked: None,
+            last_query: None,
             terminated: BTreeSet::new(),
         }
     }
@@ -50,28 +50,28 @@ impl Instances {
         self.terminated
             .retain(|node| dead.values().any(|dead_node| dead_node == node));
         let is_recent = self
-            .asked
+            .last_query
             .as_ref()
             .is_some_and(|(until, queried)| Instant::now() < *until && *queried == dead);
         if dead.is_empty() || is_recent {
             return &self.terminated;
         }
-        let delay = match tokio::time::timeout(TIMEOUT, self.ask(&dead)).await {
+        let delay = match tokio::time::timeout(QUERY_TIMEOUT, self.query(&dead)).await {
             Ok((nodes, is_complete)) => {
                 self.terminated.extend(nodes);
-                if is_complete { INTERVAL } else { RETRY }
+                if is_complete { POLL_INTERVAL } else { RETRY_DELAY }
             }
             Err(_) => {
                 tracing::warn!("timed out querying EC2 for terminated instances");
-                RETRY
+                RETRY_DELAY
             }
         };
-        self.asked = Some((Instant::now() + delay, dead));
+        self.last_query = Some((Instant::now() + delay, dead));
         &self.terminated
     }
 
     /// Returns the terminated nodes, and whether all regions responded.
-    async fn ask(&self, dead: &BTreeMap<Ec2Instance, NodeId>) -> (BTreeSet<NodeId>, bool) {
+    async fn query(&self, dead: &BTreeMap<Ec2Instance, NodeId>) -> (BTreeSet<NodeId>, bool) {
         let mut regions: BTreeMap<Option<String>, BTreeSet<String>> = BTreeMap::new();
         for instance in dead.keys() {
             let ids = regions.entry(instance.region.clone()).or_default();

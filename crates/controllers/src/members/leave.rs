@@ -5,9 +5,9 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use hafleet_api::call::{Answer, author, caller, note, received, this_node};
+use hafleet_api::call::{RpcResult, author, caller, audit_context, received, this_node};
 use hafleet_api::overrides::OverrideWrite;
-use hafleet_api::relay::OwnClient;
+use hafleet_api::relay::InProcessClient;
 use hafleet_api::v1::admin_server::Admin;
 use hafleet_api::{Failure, v1};
 use hafleet_cluster::View;
@@ -20,33 +20,33 @@ use tonic::{Request, Response};
 use crate::overrides::rpc::write_override;
 
 /// The reason that a leaving node gossips for being unfit to lead.
-const UNFIT: &str = "it is leaving the fleet";
+const UNFIT_REASON: &str = "it is leaving the fleet";
 
 /// How long to wait for this node to step down after it has declared itself unfit.
-const YIELDING: Duration = Duration::from_secs(3);
+const STEP_DOWN_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// How long the leader waits for gossip to show that the leaving node is unfit.
-const HEARING: Duration = Duration::from_secs(5);
+const GOSSIP_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Signals the agent to exit once this node has left the fleet. Clones share the same state.
 #[derive(Debug, Clone, Default)]
-pub struct Leaving {
-    left: watch::Sender<Option<Left>>,
+pub struct LeaveSignal {
+    outcome: watch::Sender<Option<LeaveOutcome>>,
     /// Serializes concurrent `LeaveFleet` calls.
-    turn: Arc<Mutex<()>>,
+    lock: Arc<Mutex<()>>,
 }
 
 /// The result of leaving the fleet, which determines how the agent shuts down.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Left {
+pub struct LeaveOutcome {
     /// Whether the agent stops HAProxy before it exits.
     pub stops_haproxy: bool,
 }
 
-impl Leaving {
+impl LeaveSignal {
     /// Waits until this node has left the fleet.
-    pub async fn done(&self) -> Left {
-        let mut left = self.left.subscribe();
+    pub async fn wait(&self) -> LeaveOutcome {
+        let mut left = self.outcome.subscribe();
         let result = left.wait_for(Option::is_some).await;
         match result.ok().and_then(|left| *left) {
             Some(left) => left,
@@ -58,25 +58,25 @@ impl Leaving {
 /// Handles `LeaveFleet`: removes this node from the fleet, after which the agent exits.
 pub async fn leave<A: Admin>(
     fleet: &Fleet,
-    leaving: &Leaving,
-    client: &OwnClient<A>,
+    leaving: &LeaveSignal,
+    client: &InProcessClient<A>,
     request: Request<v1::LeaveFleetRequest>,
-) -> Answer<v1::WriteOverrideResponse> {
+) -> RpcResult<v1::WriteOverrideResponse> {
     let (audit, author, request) = received(request)?;
     this_node(&request.node_id)?;
-    audit.about(fleet.node.as_str());
-    let _guard = leaving.turn.lock().await;
-    if fleet.others().is_empty() {
+    audit.set_subject(fleet.node.as_str());
+    let _guard = leaving.lock.lock().await;
+    if fleet.live_peers().is_empty() {
         return Err(Failure::LastNode(fleet.node.clone()).into());
     }
     tracing::info!(by = author, "leaving the fleet");
-    fleet.cluster.resign(Some(UNFIT));
-    match have_it_written(fleet, client, &request).await {
+    fleet.cluster.resign(Some(UNFIT_REASON));
+    match request_removal(fleet, client, &request).await {
         Ok(response) => {
             let stops_haproxy = request.stop_haproxy;
-            leaving.left.send_replace(Some(Left { stops_haproxy }));
+            leaving.outcome.send_replace(Some(LeaveOutcome { stops_haproxy }));
             let revision = response.revision.as_ref();
-            audit.made(revision.and_then(|info| info.revision.parse().ok()));
+            audit.set_revision(revision.and_then(|info| info.revision.parse().ok()));
             Ok(Response::new(response))
         }
         Err(failure) => {
@@ -91,14 +91,14 @@ pub async fn leave<A: Admin>(
 pub async fn accept(
     local: &LocalNode,
     request: Request<v1::AcceptLeaveRequest>,
-) -> Answer<v1::WriteOverrideResponse> {
+) -> RpcResult<v1::WriteOverrideResponse> {
     let node = caller(&request)?.via.clone();
     let node = node.ok_or_else(|| Failure::NoLeader {
         reason: format!("{} became the leader again while leaving", local.fleet.node),
     })?;
-    let (note, author) = (note(&request), author(&request)?);
-    note.about(node.as_str());
-    hear_unfit(&local.fleet, &node).await?;
+    let (note, author) = (audit_context(&request), author(&request)?);
+    note.set_subject(node.as_str());
+    wait_until_unfit(&local.fleet, &node).await?;
     let write = OverrideWrite::leave(author, node, request.into_inner());
     write_override(local, write, None, &note).await
 }
@@ -107,11 +107,11 @@ pub async fn accept(
 ///
 /// This confirms that the node really is leaving: agents of version 0.2.0 forward a user's `AcceptLeave` call as if it
 /// were their own.
-async fn hear_unfit(fleet: &Fleet, node: &NodeId) -> Result<(), Failure> {
+async fn wait_until_unfit(fleet: &Fleet, node: &NodeId) -> Result<(), Failure> {
     let mut view = fleet.cluster.view();
     let unfit_reason = |view: &View| view.member(node)?.report.unfit.clone();
     let unfit = view.wait_for(|view| unfit_reason(view).is_some());
-    let result = tokio::time::timeout(HEARING, unfit).await;
+    let result = tokio::time::timeout(GOSSIP_TIMEOUT, unfit).await;
     result.map(drop).map_err(|_| {
             Failure::TimedOut(format!(
                 "{node} has not announced that it is leaving and remains a member; run `hafleet \
@@ -121,26 +121,26 @@ async fn hear_unfit(fleet: &Fleet, node: &NodeId) -> Result<(), Failure> {
 }
 
 /// Waits until this node is not the leader, then requests that the leader record its removal.
-async fn have_it_written<A: Admin>(
+async fn request_removal<A: Admin>(
     fleet: &Fleet,
-    client: &OwnClient<A>,
+    client: &InProcessClient<A>,
     leave: &v1::LeaveFleetRequest,
 ) -> Result<v1::WriteOverrideResponse, Failure> {
     let mut view = fleet.cluster.view();
     let stepped_down = view.wait_for(|view| !view.leadership.is_leader());
-    if tokio::time::timeout(YIELDING, stepped_down).await.is_err() {
+    if tokio::time::timeout(STEP_DOWN_TIMEOUT, stepped_down).await.is_err() {
         return Err(Failure::TimedOut(
             "this node is the leader and did not step down; try again".to_owned(),
         ));
     }
-    let generation = view.borrow().own().map(|generation| generation.report.generation);
+    let generation = view.borrow().local_member().map(|generation| generation.report.generation);
     let request = v1::AcceptLeaveRequest {
         generation: generation.unwrap_or_default(),
         comment: leave.comment.clone(),
         force_without_majority: leave.force_without_majority,
     };
     let response = client.clone().accept_leave(request).await;
-    let response = response.map_err(|status| Failure::Answered(Box::new(status)))?;
+    let response = response.map_err(|status| Failure::Remote(Box::new(status)))?;
     let response = response.into_inner();
     if !response.committed && !leave.force_without_majority {
         return Err(Failure::TimedOut(format!(

@@ -13,9 +13,9 @@ use crate::instance::Ec2Instance;
 ///
 /// A quorum stores each change before the next one starts, so any two consecutive quorums have a node in common.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(crate) enum Step {
+pub(crate) enum MembershipChange {
     /// Readmits a removed node that has returned.
-    TakeIn { node: NodeId },
+    Readmit { node: NodeId },
     /// Removes a dead node from the fleet.
     Remove {
         node: NodeId,
@@ -26,20 +26,20 @@ pub(crate) enum Step {
 }
 
 /// Returns the next membership change at `now_ms` (Unix time in milliseconds), if any is due.
-pub(crate) fn next(
+pub(crate) fn next_change(
     view: &View,
     removed: &BTreeMap<NodeId, Removal>,
     terminated: &BTreeSet<NodeId>,
     retention: Duration,
     now_ms: i64,
-) -> Option<Step> {
-    let returned = view.members.iter().find(|member| is_back(member, removed));
+) -> Option<MembershipChange> {
+    let returned = view.members.iter().find(|member| has_returned(member, removed));
     if let Some(returned) = returned {
-        return Some(Step::TakeIn {
+        return Some(MembershipChange::Readmit {
             node: returned.report.id.clone(),
         });
     }
-    let mut dead = view.members.iter().filter(|member| is_missed(member));
+    let mut dead = view.members.iter().filter(|member| is_dead_member(member));
     dead.find_map(|member| {
         let dead_for_ms = now_ms.saturating_sub(member.last_seen_ms);
         let dead_for = Duration::from_millis(u64::try_from(dead_for_ms).unwrap_or_default());
@@ -48,7 +48,7 @@ pub(crate) fn next(
             false if dead_for > retention => RemovalReason::Expired,
             false => return None,
         };
-        Some(Step::Remove {
+        Some(MembershipChange::Remove {
             node: member.report.id.clone(),
             generation: member.report.generation,
             reason,
@@ -57,13 +57,13 @@ pub(crate) fn next(
 }
 
 /// Returns the removal of one terminated member, if the fleet has a quorum once all terminated members are removed.
-pub(crate) fn recovery(view: &View, terminated: &BTreeSet<NodeId>) -> Option<Step> {
+pub(crate) fn recovery(view: &View, terminated: &BTreeSet<NodeId>) -> Option<MembershipChange> {
     let is_terminated =
-        |member: &Member| is_missed(member) && terminated.contains(&member.report.id);
+        |member: &Member| is_dead_member(member) && terminated.contains(&member.report.id);
     let first = view.members.iter().find(|member| is_terminated(member))?;
     let mut remaining = view.clone();
     remaining.members.retain(|member| !is_terminated(member));
-    remaining.has_majority().then(|| Step::Remove {
+    remaining.has_quorum().then(|| MembershipChange::Remove {
         node: first.report.id.clone(),
         generation: first.report.generation,
         reason: RemovalReason::Terminated,
@@ -74,7 +74,7 @@ pub(crate) fn recovery(view: &View, terminated: &BTreeSet<NodeId>) -> Option<Ste
 ///
 /// A node with an unchanged generation must also be connected, because gossip shows a crashed node as live for a few
 /// more seconds. A node that left must have restarted, because it stays live while it shuts down.
-fn is_back(member: &Member, removed: &BTreeMap<NodeId, Removal>) -> bool {
+fn has_returned(member: &Member, removed: &BTreeMap<NodeId, Removal>) -> bool {
     let Some(removal) = removed.get(&member.report.id) else {
         return false;
     };
@@ -84,15 +84,15 @@ fn is_back(member: &Member, removed: &BTreeMap<NodeId, Removal>) -> bool {
     member.liveness.is_live() && (has_restarted || is_responding)
 }
 
-fn is_missed(member: &Member) -> bool {
+fn is_dead_member(member: &Member) -> bool {
     member.is_counted && matches!(member.liveness, Liveness::Dead { .. })
 }
 
 /// Returns the EC2 instances of the dead members.
-pub(crate) fn missed_instances(view: &View) -> BTreeMap<Ec2Instance, NodeId> {
-    let dead = view.members.iter().filter(|member| is_missed(member));
+pub(crate) fn dead_instances(view: &View) -> BTreeMap<Ec2Instance, NodeId> {
+    let dead = view.members.iter().filter(|member| is_dead_member(member));
     let instances = dead.filter_map(|member| {
-        let instance = Ec2Instance::of(&member.report)?;
+        let instance = Ec2Instance::from_report(&member.report)?;
         Some((instance, member.report.id.clone()))
     });
     instances.collect()

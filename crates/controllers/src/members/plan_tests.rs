@@ -1,4 +1,4 @@
-use hafleet_cluster::Standing;
+use hafleet_cluster::LeadershipStatus;
 use hafleet_cluster::machines::blank_report;
 use hafleet_model::Term;
 use hafleet_model::overrides::Provenance;
@@ -25,7 +25,7 @@ fn member(name: &str, is_live: bool, is_counted: bool) -> Member {
         last_seen_ms: NOW_MS - 30_000,
         is_self: false,
         link: Some(LinkState::Connected),
-        lost: BTreeMap::new(),
+        conflict_digests: BTreeMap::new(),
         is_counted,
     }
 }
@@ -45,24 +45,24 @@ fn removed(name: &str, reason: RemovalReason, generation: u64) -> BTreeMap<NodeI
     [(id(name), removal)].into()
 }
 
-fn step(
+fn plan_change(
     members: Vec<Member>,
     removed: &BTreeMap<NodeId, Removal>,
     terminated: &[&str],
     now_ms: i64,
-) -> Option<Step> {
+) -> Option<MembershipChange> {
     let view = View {
         members,
-        unmet_seeds: Vec::new(),
-        seeds_short: None,
-        leadership: Standing {
+        unreached_seeds: Vec::new(),
+        seed_shortfall: None,
+        leadership: LeadershipStatus {
             role: hafleet_cluster::Role::Leader(Term(1)),
             leader: Some(id("a")),
             term: Term(1),
         },
     };
     let terminated = terminated.iter().map(|name| id(name)).collect();
-    next(&view, removed, &terminated, RETENTION, now_ms)
+    next_change(&view, removed, &terminated, RETENTION, now_ms)
 }
 
 #[test]
@@ -71,14 +71,14 @@ fn crashed_node_still_live_in_gossip_is_not_readmitted() {
     let mut dying = member("b", true, false);
     dying.link = Some(LinkState::Connecting);
     assert_eq!(
-        step(vec![member("a", true, true), dying], &removed, &[], NOW_MS),
+        plan_change(vec![member("a", true, true), dying], &removed, &[], NOW_MS),
         None
     );
 }
 
 #[test]
 fn returning_node_is_readmitted_but_leaving_node_is_not() {
-    let readmit = Some(Step::TakeIn { node: id("b") });
+    let readmit = Some(MembershipChange::Readmit { node: id("b") });
     for (reason, generation, is_readmitted) in [
         (RemovalReason::Left, 5, false),
         (RemovalReason::Left, 4, true),
@@ -89,7 +89,7 @@ fn returning_node_is_readmitted_but_leaving_node_is_not() {
         let members = vec![member("a", true, true), member("b", true, false)];
         let expected = readmit.clone().filter(|_| is_readmitted);
         assert_eq!(
-            step(members, &removed, &[], NOW_MS),
+            plan_change(members, &removed, &[], NOW_MS),
             expected,
             "{removed:?}"
         );
@@ -100,25 +100,25 @@ fn returning_node_is_readmitted_but_leaving_node_is_not() {
 fn dead_node_is_removed_after_retention_or_termination() {
     let members = || vec![member("a", true, true), member("b", false, true)];
     let remove = |reason| {
-        Some(Step::Remove {
+        Some(MembershipChange::Remove {
             node: id("b"),
             generation: 5,
             reason,
         })
     };
     let no_removals = BTreeMap::new();
-    assert_eq!(step(members(), &no_removals, &[], NOW_MS), None);
+    assert_eq!(plan_change(members(), &no_removals, &[], NOW_MS), None);
     assert_eq!(
-        step(members(), &no_removals, &["b"], NOW_MS),
+        plan_change(members(), &no_removals, &["b"], NOW_MS),
         remove(RemovalReason::Terminated)
     );
     assert_eq!(
-        step(members(), &no_removals, &[], NOW_MS + 31_000),
+        plan_change(members(), &no_removals, &[], NOW_MS + 31_000),
         remove(RemovalReason::Expired)
     );
     // Live nodes are never removed, regardless of the instance state and the clock.
     let live = vec![member("a", true, true), member("b", true, true)];
-    assert_eq!(step(live, &no_removals, &["a", "b"], i64::MAX), None);
+    assert_eq!(plan_change(live, &no_removals, &["a", "b"], i64::MAX), None);
 }
 
 #[test]
@@ -134,15 +134,15 @@ fn only_dead_ec2_nodes_are_queried() {
     ];
     let view = View {
         members,
-        unmet_seeds: Vec::new(),
-        seeds_short: None,
-        leadership: Standing {
+        unreached_seeds: Vec::new(),
+        seed_shortfall: None,
+        leadership: LeadershipStatus {
             role: hafleet_cluster::Role::Leader(Term(1)),
             leader: None,
             term: Term(1),
         },
     };
-    let instances = missed_instances(&view);
+    let instances = dead_instances(&view);
     let instances: Vec<_> = instances
         .iter()
         .map(|(instance, node)| (instance.region.as_deref(), instance.id.as_str(), node.as_str()))

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use hafleet_api::Failure;
-use hafleet_api::call::Intent;
+use hafleet_api::call::WriteIntent;
 use hafleet_api::overrides::{OverrideChange, OverrideWrite};
 use hafleet_model::overrides::{
     AdminState, Dismissal, NodeDrain, Provenance, Removal, RemovalReason, ServerOverride,
@@ -12,11 +12,11 @@ use hafleet_model::overrides::{
 use hafleet_model::{DocumentKind, NodeId, Overrides, Revision};
 use hafleet_state::OverridesUpdate;
 
-use super::targets::{Known, KnownServers, offer};
+use super::targets::{OverrideTargets, KnownServers, suggest};
 
 /// The lifetime of an explicit `ready` override, which re-enables a server that was disabled before the agent adopted
 /// HAProxy.
-const HEARD: Duration = Duration::from_secs(600);
+const READY_OVERRIDE_TTL: Duration = Duration::from_secs(600);
 
 /// Applies `write` to the overrides that are `active` at `now_ms`. Returns `None` if nothing changes.
 ///
@@ -25,53 +25,53 @@ const HEARD: Duration = Duration::from_secs(600);
 pub(crate) fn rewrite(
     mut active: Overrides,
     write: &OverrideWrite,
-    targets: &Known,
+    targets: &OverrideTargets,
     now_ms: i64,
 ) -> Result<Option<OverridesUpdate>, Failure> {
-    let context = By {
+    let context = WriteContext {
         intent: &write.intent,
         now_ms,
     };
     let is_changed = match &write.change {
-        OverrideChange::Drain { node, lasting: ttl } => {
-            expect_node(&active, node, targets)?;
+        OverrideChange::Drain { node, duration: ttl } => {
+            require_node(&active, node, targets)?;
             let provenance = context.provenance(*ttl);
             active.nodes.insert(node.clone(), NodeDrain { provenance });
             true
         }
         OverrideChange::Undrain { node } => {
-            expect_node(&active, node, targets)?;
+            require_node(&active, node, targets)?;
             active.nodes.remove(node).is_some()
         }
         OverrideChange::State {
             server,
             state,
-            lasting: ttl,
+            duration: ttl,
         } => {
-            expect_server(&active, server, &targets.servers)?;
+            require_server(&active, server, &targets.servers)?;
             let existing = active.servers.get(server);
             let has_state = existing.is_some_and(|existing| existing.state.is_some());
             match state {
                 // There is no override to clear, but nodes keep the server disabled until they receive an explicit
                 // `ready`.
-                AdminState::Ready if !has_state && targets.taken_out.as_ref() == Some(server) => {
-                    let ttl = existing.is_none().then_some(HEARD);
-                    context.ask(&mut active, server, Asked::State(Some(*state)), ttl)?
+                AdminState::Ready if !has_state && targets.disabled_before_adoption.as_ref() == Some(server) => {
+                    let ttl = existing.is_none().then_some(READY_OVERRIDE_TTL);
+                    context.set_server(&mut active, server, ServerSetting::State(Some(*state)), ttl)?
                 }
-                AdminState::Ready => context.ask(&mut active, server, Asked::State(None), *ttl)?,
-                _ => context.ask(&mut active, server, Asked::State(Some(*state)), *ttl)?,
+                AdminState::Ready => context.set_server(&mut active, server, ServerSetting::State(None), *ttl)?,
+                _ => context.set_server(&mut active, server, ServerSetting::State(Some(*state)), *ttl)?,
             }
         }
         OverrideChange::Weight {
             server,
             weight,
-            lasting: ttl,
+            duration: ttl,
         } => {
-            expect_server(&active, server, &targets.servers)?;
-            expect_weight_is_ours(server, *weight, &targets.servers)?;
-            context.ask(&mut active, server, Asked::Weight(*weight), *ttl)?
+            require_server(&active, server, &targets.servers)?;
+            require_managed_weight(server, *weight, &targets.servers)?;
+            context.set_server(&mut active, server, ServerSetting::Weight(*weight), *ttl)?
         }
-        OverrideChange::Forget { node } => match targets.of(node) {
+        OverrideChange::Forget { node } => match targets.node(node) {
             _ if active.removed.contains_key(node) => false,
             None => return Err(unknown_node(node, targets)),
             Some(target) if target.is_live => return Err(Failure::NodeLive(node.clone())),
@@ -82,7 +82,7 @@ pub(crate) fn rewrite(
             }
         },
         OverrideChange::Leave { node, generation } => {
-            if !targets.has_another(node, &active.removed) {
+            if !targets.has_other_live_node(node, &active.removed) {
                 return Err(Failure::LastNode(node.clone()));
             }
             let removal = context.removal(*generation, RemovalReason::Left);
@@ -115,18 +115,18 @@ pub(crate) fn rewrite(
 
 /// A change to one setting of a server override. `None` clears the setting.
 #[derive(Debug, Clone, Copy)]
-enum Asked {
+enum ServerSetting {
     State(Option<AdminState>),
     Weight(Option<u16>),
 }
 
 /// The author, comment and time of a request.
-struct By<'a> {
-    intent: &'a Intent,
+struct WriteContext<'a> {
+    intent: &'a WriteIntent,
     now_ms: i64,
 }
 
-impl By<'_> {
+impl WriteContext<'_> {
     fn removal(&self, generation: u64, reason: RemovalReason) -> Removal {
         Removal {
             generation,
@@ -154,11 +154,11 @@ impl By<'_> {
     /// The state and the weight share one expiry time, which a change to only one of them must not alter. Otherwise a
     /// ten-minute weight would re-enable a permanently disabled server, or a permanent weight would keep a server
     /// disabled.
-    fn ask(
+    fn set_server(
         &self,
         active: &mut Overrides,
         path: &ServerPath,
-        setting: Asked,
+        setting: ServerSetting,
         ttl: Option<Duration>,
     ) -> Result<bool, Failure> {
         let existing = active.servers.remove(path);
@@ -167,12 +167,12 @@ impl By<'_> {
             None => (None, None),
         };
         let (was_set, other_setting, is_set) = match setting {
-            Asked::State(state) => (
+            ServerSetting::State(state) => (
                 existing.as_ref().is_some_and(|existing| existing.state.is_some()),
                 weight.map(|weight| format!("weight {weight}")),
                 state.is_some(),
             ),
-            Asked::Weight(weight) => (
+            ServerSetting::Weight(weight) => (
                 existing
                     .as_ref()
                     .is_some_and(|existing| existing.weight.is_some()),
@@ -183,7 +183,7 @@ impl By<'_> {
         let mut provenance = self.provenance(ttl);
         if let (Some(other_setting), Some(existing)) = (&other_setting, &existing) {
             if ttl.is_some() {
-                return Err(two_ends(path, other_setting));
+                return Err(conflicting_expiry(path, other_setting));
             }
             provenance.until_ms = existing.provenance.until_ms;
             if !is_set {
@@ -193,8 +193,8 @@ impl By<'_> {
             }
         }
         let (state, weight) = match setting {
-            Asked::State(state) => (state, weight),
-            Asked::Weight(weight) => (state, weight),
+            ServerSetting::State(state) => (state, weight),
+            ServerSetting::Weight(weight) => (state, weight),
         };
         if state.is_some() || weight.is_some() {
             let server = ServerOverride {
@@ -208,7 +208,7 @@ impl By<'_> {
     }
 }
 
-fn two_ends(path: &ServerPath, other: &str) -> Failure {
+fn conflicting_expiry(path: &ServerPath, other: &str) -> Failure {
     Failure::invalid(
         "lasting",
         format!(
@@ -218,23 +218,23 @@ fn two_ends(path: &ServerPath, other: &str) -> Failure {
     )
 }
 
-fn expect_node(active: &Overrides, node: &NodeId, targets: &Known) -> Result<(), Failure> {
-    if targets.of(node).is_some() || active.nodes.contains_key(node) {
+fn require_node(active: &Overrides, node: &NodeId, targets: &OverrideTargets) -> Result<(), Failure> {
+    if targets.node(node).is_some() || active.nodes.contains_key(node) {
         return Ok(());
     }
     Err(unknown_node(node, targets))
 }
 
-fn unknown_node(node: &NodeId, targets: &Known) -> Failure {
+fn unknown_node(node: &NodeId, targets: &OverrideTargets) -> Failure {
     let names = targets.nodes.iter().map(|target| target.id.as_str());
-    let names = offer(node.as_str(), names);
+    let names = suggest(node.as_str(), names);
     Failure::invalid(
         "node_id",
         format!("there is no node {node}; known nodes: {names}"),
     )
 }
 
-fn unknown_conflict(kind: DocumentKind, revision: Revision, targets: &Known) -> Failure {
+fn unknown_conflict(kind: DocumentKind, revision: Revision, targets: &OverrideTargets) -> Failure {
     let of_kind = targets.conflicts.iter().filter(|(conflict_kind, _)| *conflict_kind == kind);
     let revisions: Vec<_> = of_kind
         .map(|(_, revision_id)| revision_id.revision.to_string())
@@ -243,7 +243,7 @@ fn unknown_conflict(kind: DocumentKind, revision: Revision, targets: &Known) -> 
         true => "there are no conflicts".to_owned(),
         false => format!(
             "known conflicts: {}",
-            offer(&revision.to_string(), revisions.iter().map(String::as_str))
+            suggest(&revision.to_string(), revisions.iter().map(String::as_str))
         ),
     };
     Failure::invalid(
@@ -252,12 +252,12 @@ fn unknown_conflict(kind: DocumentKind, revision: Revision, targets: &Known) -> 
     )
 }
 
-fn expect_server(
+fn require_server(
     active: &Overrides,
     path: &ServerPath,
     servers: &KnownServers,
 ) -> Result<(), Failure> {
-    match servers.lack_of(path) {
+    match servers.describe_missing(path) {
         Some(problem) if !active.servers.contains_key(path) => {
             Err(Failure::invalid("server", problem))
         }
@@ -265,12 +265,12 @@ fn expect_server(
     }
 }
 
-fn expect_weight_is_ours(
+fn require_managed_weight(
     path: &ServerPath,
     weight: Option<u16>,
     servers: &KnownServers,
 ) -> Result<(), Failure> {
-    if weight.is_none() || !servers.is_written(path) {
+    if weight.is_none() || !servers.is_raw(path) {
         return Ok(());
     }
     Err(Failure::invalid(

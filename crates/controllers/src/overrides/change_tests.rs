@@ -1,4 +1,4 @@
-use hafleet_model::{Digest, Stamp, Term};
+use hafleet_model::{Digest, RevisionId, Term};
 
 use super::*;
 use crate::overrides::targets::KnownNode;
@@ -12,11 +12,11 @@ fn server(name: &str) -> ServerPath {
 fn write(change: OverrideChange, comment: &str) -> OverrideWrite {
     OverrideWrite {
         change,
-        intent: Intent {
+        intent: WriteIntent {
             author: "ada".into(),
             comment: comment.into(),
             force: false,
-            spent: std::time::Duration::ZERO,
+            preparation_time: std::time::Duration::ZERO,
         },
     }
 }
@@ -25,7 +25,7 @@ fn state(name: &str, state: AdminState, secs: Option<u64>) -> OverrideWrite {
     let change = OverrideChange::State {
         server: server(name),
         state,
-        lasting: secs.map(Duration::from_secs),
+        duration: secs.map(Duration::from_secs),
     };
     write(change, "disks")
 }
@@ -34,14 +34,14 @@ fn weight(name: &str, weight: Option<u16>, secs: Option<u64>) -> OverrideWrite {
     let change = OverrideChange::Weight {
         server: server(name),
         weight,
-        lasting: secs.map(Duration::from_secs),
+        duration: secs.map(Duration::from_secs),
     };
     write(change, "")
 }
 
 /// Applies `write` to `active` in a fleet with the nodes n1 and n2, and no servers other than those with overrides.
-fn after(active: &Overrides, write: &OverrideWrite) -> Result<Option<OverridesUpdate>, Failure> {
-    rewrite(active.clone(), write, &known(), NOW_MS)
+fn apply(active: &Overrides, write: &OverrideWrite) -> Result<Option<OverridesUpdate>, Failure> {
+    rewrite(active.clone(), write, &targets(), NOW_MS)
 }
 
 fn id(name: &str) -> NodeId {
@@ -49,22 +49,22 @@ fn id(name: &str) -> NodeId {
 }
 
 /// Returns targets in which n1 is live, n2 is dead, and spec revision 3.7 is a conflict.
-fn known() -> Known {
+fn targets() -> OverrideTargets {
     let node = |(id, is_live)| KnownNode {
         id: NodeId::new(id).unwrap(),
         generation: 5,
         is_live,
     };
-    Known {
+    OverrideTargets {
         nodes: [("n1", true), ("n2", false)].map(node).into(),
         servers: KnownServers::default(),
-        conflicts: vec![(DocumentKind::Spec, lost())],
-        taken_out: None,
+        conflicts: vec![(DocumentKind::Spec, conflict_id())],
+        disabled_before_adoption: None,
     }
 }
 
-fn lost() -> Stamp {
-    Stamp {
+fn conflict_id() -> RevisionId {
+    RevisionId {
         revision: Revision::new(Term(3), 7),
         digest: Digest::of(b"lost"),
     }
@@ -76,7 +76,7 @@ fn forget_requires_dead_node_and_is_idempotent() {
         let node = NodeId::new(name).unwrap();
         write(OverrideChange::Forget { node }, "its disk died")
     };
-    let update = after(&Overrides::default(), &forget("n2"))
+    let update = apply(&Overrides::default(), &forget("n2"))
         .unwrap()
         .unwrap();
     assert_eq!(update.comment, "forget n2: its disk died");
@@ -87,13 +87,13 @@ fn forget_requires_dead_node_and_is_idempotent() {
     );
     assert_eq!(removal.provenance.author, "ada");
     assert!(
-        after(&update.overrides, &forget("n2"))
+        apply(&update.overrides, &forget("n2"))
             .unwrap()
             .is_none()
     );
-    let live = after(&Overrides::default(), &forget("n1")).unwrap_err();
+    let live = apply(&Overrides::default(), &forget("n1")).unwrap_err();
     assert!(matches!(live, Failure::NodeLive(_)), "{live}");
-    let unknown = after(&Overrides::default(), &forget("n3")).unwrap_err();
+    let unknown = apply(&Overrides::default(), &forget("n3")).unwrap_err();
     assert!(
         unknown.to_string().contains("known nodes: n2, n1")
             || unknown.to_string().contains("known nodes: n1, n2"),
@@ -113,10 +113,10 @@ fn last_live_node_cannot_leave() {
             "",
         )
     };
-    let update = after(&Overrides::default(), &leave("n2")).unwrap().unwrap();
+    let update = apply(&Overrides::default(), &leave("n2")).unwrap().unwrap();
     assert_eq!(update.comment, "n2 leaves");
     assert_eq!(update.overrides.removed[&id("n2")].generation, 9);
-    let last = after(&update.overrides, &leave("n1")).unwrap_err();
+    let last = apply(&update.overrides, &leave("n1")).unwrap_err();
     assert!(matches!(last, Failure::LastNode(_)), "{last}");
 }
 
@@ -127,15 +127,15 @@ fn dismiss_requires_conflict_and_is_idempotent() {
         let kind = DocumentKind::Spec;
         write(OverrideChange::Dismiss { kind, revision }, "not needed")
     };
-    let update = after(&Overrides::default(), &dismiss(7)).unwrap().unwrap();
+    let update = apply(&Overrides::default(), &dismiss(7)).unwrap().unwrap();
     assert_eq!(
         update.comment,
         "dismiss the conflict spec 3.7: not needed"
     );
-    let dismissal = update.overrides.dismissal(DocumentKind::Spec, lost());
+    let dismissal = update.overrides.dismissal(DocumentKind::Spec, conflict_id());
     assert_eq!(dismissal.unwrap().provenance.comment, "not needed");
-    assert!(after(&update.overrides, &dismiss(7)).unwrap().is_none());
-    let error = after(&Overrides::default(), &dismiss(8)).unwrap_err();
+    assert!(apply(&update.overrides, &dismiss(7)).unwrap().is_none());
+    let error = apply(&Overrides::default(), &dismiss(8)).unwrap_err();
     assert!(error.to_string().contains("known conflicts: 3.7"), "{error}");
 }
 
@@ -162,30 +162,30 @@ fn undrain_reverts_drain_and_is_idempotent() {
     let node = NodeId::new("n2").unwrap();
     let drain = OverrideChange::Drain {
         node: node.clone(),
-        lasting: Some(Duration::from_secs(60)),
+        duration: Some(Duration::from_secs(60)),
     };
-    let drained = after(&Overrides::default(), &write(drain, "disks"));
+    let drained = apply(&Overrides::default(), &write(drain, "disks"));
     let drained = drained.unwrap().unwrap();
     assert_eq!(drained.comment, "drain n2: disks");
     let provenance = &drained.overrides.nodes[&node].provenance;
     assert_eq!(provenance.until_ms, Some(NOW_MS + 60_000));
     let undrain = write(OverrideChange::Undrain { node }, "");
-    let undrained = after(&drained.overrides, &undrain).unwrap().unwrap();
+    let undrained = apply(&drained.overrides, &undrain).unwrap().unwrap();
     assert_eq!(undrained.overrides, Overrides::default());
-    assert!(after(&undrained.overrides, &undrain).unwrap().is_none());
+    assert!(apply(&undrained.overrides, &undrain).unwrap().is_none());
 }
 
 #[test]
 fn unknown_target_is_rejected_unless_it_has_an_override() {
     let drain = OverrideChange::Drain {
         node: NodeId::new("n3").unwrap(),
-        lasting: None,
+        duration: None,
     };
-    let error = after(&Overrides::default(), &write(drain, "")).unwrap_err();
+    let error = apply(&Overrides::default(), &write(drain, "")).unwrap_err();
     assert!(error.to_string().contains("known nodes: n1, n2"), "{error}");
     let ready = state("app/s1", AdminState::Ready, None);
-    assert!(after(&Overrides::default(), &ready).is_err());
-    let cleared = after(&draining("app/s1", None), &ready).unwrap().unwrap();
+    assert!(apply(&Overrides::default(), &ready).is_err());
+    let cleared = apply(&draining("app/s1", None), &ready).unwrap().unwrap();
     assert_eq!(cleared.overrides, Overrides::default());
 }
 
@@ -193,8 +193,8 @@ fn unknown_target_is_rejected_unless_it_has_an_override() {
 fn state_and_weight_share_one_expiry() {
     let (path, until_ms) = (server("app/s1"), Some(NOW_MS + 5));
     let drains = draining("app/s1", until_ms);
-    assert!(after(&drains, &weight("app/s1", Some(3), Some(9))).is_err());
-    let both = after(&drains, &weight("app/s1", Some(3), None));
+    assert!(apply(&drains, &weight("app/s1", Some(3), Some(9))).is_err());
+    let both = apply(&drains, &weight("app/s1", Some(3), None));
     let both = both.unwrap().unwrap().overrides;
     let entry = &both.servers[&path];
     assert_eq!(entry.state, Some(AdminState::Drain));
@@ -204,23 +204,23 @@ fn state_and_weight_share_one_expiry() {
     );
     assert_eq!(entry.provenance.comment, "disks");
 
-    let weight_only = after(&both, &state("app/s1", AdminState::Ready, None));
+    let weight_only = apply(&both, &state("app/s1", AdminState::Ready, None));
     let weight_only = weight_only.unwrap().unwrap().overrides;
     let entry = &weight_only.servers[&path];
     assert_eq!((entry.state, entry.weight), (None, Some(3)));
     assert_eq!(entry.provenance.until_ms, until_ms);
-    let cleared = after(&weight_only, &weight("app/s1", None, None));
+    let cleared = apply(&weight_only, &weight("app/s1", None, None));
     assert_eq!(cleared.unwrap().unwrap().overrides, Overrides::default());
 }
 
 #[test]
 fn server_disabled_before_adoption_gets_explicit_ready_override() {
     let ready = state("app/s1", AdminState::Ready, None);
-    let servers = KnownServers::of_names("app", &["s1"]);
-    let known = |disabled: Option<&str>| Known {
+    let servers = KnownServers::from_names("app", &["s1"]);
+    let known = |disabled: Option<&str>| OverrideTargets {
         servers: servers.clone(),
-        taken_out: disabled.map(server),
-        ..known()
+        disabled_before_adoption: disabled.map(server),
+        ..targets()
     };
     let set_ready = |active: &Overrides, disabled| {
         rewrite(active.clone(), &ready, &known(disabled), NOW_MS).unwrap()
@@ -241,12 +241,12 @@ fn server_disabled_before_adoption_gets_explicit_ready_override() {
 fn new_state_replaces_expiry_and_clearing_unset_weight_is_noop() {
     let drains = draining("app/s1", Some(NOW_MS + 5));
     let replaced = state("app/s1", AdminState::Maint, Some(60));
-    let replaced = after(&drains, &replaced).unwrap().unwrap().overrides;
+    let replaced = apply(&drains, &replaced).unwrap().unwrap().overrides;
     let entry = &replaced.servers[&server("app/s1")];
     assert_eq!(entry.state, Some(AdminState::Maint));
     assert_eq!(entry.provenance.until_ms, Some(NOW_MS + 60_000));
     assert!(
-        after(&replaced, &weight("app/s1", None, None))
+        apply(&replaced, &weight("app/s1", None, None))
             .unwrap()
             .is_none()
     );

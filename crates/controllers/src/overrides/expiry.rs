@@ -10,20 +10,20 @@ use hafleet_cluster::{View, WriteError};
 use hafleet_kit::abridged;
 use hafleet_model::{Document, DocumentKind, NodeId, Overrides, Term, with_causes};
 use hafleet_state::{
-    Author, Fleet, LeaderTask, Outcome, OverridesCache, OverridesUpdate, Pace, UpdateError, now_ms,
+    Author, Fleet, LeaderTask, Outcome, OverridesCache, OverridesUpdate, Schedule, UpdateError, now_ms,
     wait_until,
 };
 use tokio::sync::watch;
 use tokio::time::Instant;
 
 /// The task sleeps until the next expiry. The timer covers an entry that expires earlier than computed.
-pub const PACE: Pace = Pace::every_ms(30_000).backoff_ms(5_000, 60_000);
+pub const SCHEDULE: Schedule = Schedule::every_ms(30_000).backoff_ms(5_000, 60_000);
 
 /// How long an expired entry stays in the document. This exceeds the tolerated clock skew between nodes.
-const LINGER: Duration = Duration::from_secs(3);
+const REMOVAL_DELAY: Duration = Duration::from_secs(3);
 
 /// The maximum number of entries listed in the revision comment.
-const MAX_NAMED: usize = 10;
+const MAX_LISTED: usize = 10;
 
 /// The leader task that removes expired overrides and stale rollouts.
 pub struct ExpiryController {
@@ -59,15 +59,15 @@ impl ExpiryController {
         let next = newest
             .value
             .next_expiry()
-            .and_then(|ms| newest.clock.moment(ms));
+            .and_then(|ms| newest.clock.instant_at(ms));
         let ends = [next, self.replaced_since];
-        ends.into_iter().flatten().min()?.checked_add(LINGER)
+        ends.into_iter().flatten().min()?.checked_add(REMOVAL_DELAY)
     }
 }
 
 impl LeaderTask for ExpiryController {
     const NAME: &'static str = "expiry";
-    const CATCH_UP: Option<Duration> = None;
+    const CATCH_UP_DELAY: Option<Duration> = None;
 
     async fn changed(&mut self) {
         tokio::select! {
@@ -81,7 +81,7 @@ impl LeaderTask for ExpiryController {
     fn observe(&mut self, _: &View) {
         self.overrides.mark_unchanged();
         let spec = self.spec.borrow_and_update().clone();
-        let replaced = replaced(&self.cache.newest().value, spec.as_deref());
+        let replaced = stale_rollout_reason(&self.cache.newest().value, spec.as_deref());
         let since = self.replaced_since.unwrap_or_else(Instant::now);
         self.replaced_since = replaced.map(|_| since);
         self.due = None;
@@ -96,7 +96,7 @@ impl LeaderTask for ExpiryController {
         }
         let author = format!("{} (expiry)", self.node);
         let change = |stored: &Overrides| -> Result<Option<OverridesUpdate>, UpdateError> {
-            Ok(without_what_is_over(stored, spec.as_deref()))
+            Ok(remove_expired(stored, spec.as_deref()))
         };
         let rewritten = self.cache.rewrite(Author::named(&author), change);
         match rewritten.await {
@@ -105,8 +105,8 @@ impl LeaderTask for ExpiryController {
                 self.due = self.next_due();
                 Outcome::Done
             }
-            Err(UpdateError::Write(WriteError::NotLeader { .. } | WriteError::Overtaken)) => {
-                Outcome::Inert("another node became the leader")
+            Err(UpdateError::Write(WriteError::NotLeader { .. } | WriteError::Superseded)) => {
+                Outcome::Idle("another node became the leader")
             }
             Err(error) => Outcome::Failed(with_causes(&error)),
         }
@@ -115,26 +115,26 @@ impl LeaderTask for ExpiryController {
 
 /// Returns the reason why the rollout in `overrides` is stale, if the newest `spec` is neither its base nor its
 /// promoted candidate.
-fn replaced(overrides: &Overrides, spec: Option<&Document>) -> Option<String> {
+fn stale_rollout_reason(overrides: &Overrides, spec: Option<&Document>) -> Option<String> {
     let (rollout, spec) = (overrides.rollout.as_ref()?, spec?);
     let header = spec.header();
-    let is_base = rollout.change_of(header.stamp.digest).is_some();
-    let is_current = is_base || rollout.has_become(header.stamp);
+    let is_base = rollout.patch_for(header.stamp.digest).is_some();
+    let is_current = is_base || rollout.is_promoted_to(header.stamp);
     let (revision, author) = (header.stamp.revision, &header.author);
     (!is_current).then(|| format!("{author} wrote spec {revision}"))
 }
 
 /// Removes the expired entries from `stored`, and a rollout that `spec` has made stale. Returns `None` if there are
 /// none.
-fn without_what_is_over(stored: &Overrides, spec: Option<&Document>) -> Option<OverridesUpdate> {
+fn remove_expired(stored: &Overrides, spec: Option<&Document>) -> Option<OverridesUpdate> {
     let now_ms = now_ms();
     let nodes = stored.nodes.iter();
-    let nodes = nodes.filter(|(_, drain)| !drain.provenance.holds(now_ms));
+    let nodes = nodes.filter(|(_, drain)| !drain.provenance.is_active(now_ms));
     let servers = stored.servers.iter();
-    let servers = servers.filter(|(_, server)| !server.provenance.holds(now_ms));
+    let servers = servers.filter(|(_, server)| !server.provenance.is_active(now_ms));
     let rollout = stored.rollout.as_ref();
-    let replaced = replaced(stored, spec);
-    let rollout = rollout.filter(|rollout| replaced.is_some() || !rollout.provenance.holds(now_ms));
+    let replaced = stale_rollout_reason(stored, spec);
+    let rollout = rollout.filter(|rollout| replaced.is_some() || !rollout.provenance.is_active(now_ms));
     let expired = nodes
         .map(|(node, _)| node.to_string())
         .chain(servers.map(|(path, _)| path.to_string()))
@@ -143,18 +143,18 @@ fn without_what_is_over(stored: &Overrides, spec: Option<&Document>) -> Option<O
     if expired.is_empty() {
         return None;
     }
-    let comment = format!("over: {}", abridged(expired, MAX_NAMED));
+    let comment = format!("over: {}", abridged(expired, MAX_LISTED));
     let mut overrides = stored.clone();
-    let spec = spec.map(|spec| spec.stamp().digest);
+    let spec = spec.map(|spec| spec.revision_id().digest);
     match rollout {
-        Some(rollout) if spec.is_some_and(|spec| rollout.makes(spec)) => overrides.drop_rollout(),
-        Some(_) => overrides.take_back(
+        Some(rollout) if spec.is_some_and(|spec| rollout.has_candidate(spec)) => overrides.drop_rollout(),
+        Some(_) => overrides.roll_back(
             replaced.unwrap_or_else(|| "its time was over".to_owned()),
             now_ms,
         ),
         None => {}
     }
-    Some(OverridesUpdate::new(overrides.holding(now_ms), comment))
+    Some(OverridesUpdate::new(overrides.without_expired(now_ms), comment))
 }
 
 #[cfg(test)]
@@ -171,11 +171,11 @@ mod tests {
                 "app/s2":{{"state":"drain","author":"ada","since_ms":1,"until_ms":{later}}}}}}}"#
         );
         let stored = Overrides::parse(&body).unwrap();
-        let update = without_what_is_over(&stored, None).unwrap();
+        let update = remove_expired(&stored, None).unwrap();
         assert_eq!(update.comment, "over: n1, app/s1");
         assert!(update.overrides.nodes.is_empty());
         assert_eq!(update.overrides.servers.len(), 1);
-        assert!(without_what_is_over(&update.overrides, None).is_none());
+        assert!(remove_expired(&update.overrides, None).is_none());
     }
 
     #[test]
@@ -183,7 +183,7 @@ mod tests {
         let spec = |text: &str| {
             let header = hafleet_model::Header {
                 kind: DocumentKind::Spec,
-                stamp: hafleet_model::Stamp {
+                stamp: hafleet_model::RevisionId {
                     revision: "3.18".parse().unwrap(),
                     digest: hafleet_model::Digest::of(text.as_bytes()),
                 },
@@ -198,7 +198,7 @@ mod tests {
         };
         let stored = |until_ms| Overrides {
             rollout: Some(Arc::new(Rollout {
-                changes: vec![hafleet_model::rollout::Change::between("a", "b")],
+                changes: vec![hafleet_model::rollout::SpecPatch::between("a", "b")],
                 given: hafleet_model::Digest::of(b"b"),
                 nodes: [NodeId::new("lb3").unwrap()].into(),
                 plan: None,
@@ -213,7 +213,7 @@ mod tests {
         };
         let later = now_ms() + 3_600_000;
         let rollback_reason = |until_ms, text| {
-            let update = without_what_is_over(&stored(until_ms), Some(&spec(text)))?;
+            let update = remove_expired(&stored(until_ms), Some(&spec(text)))?;
             assert_eq!(update.comment, "over: what ada (admin) tried");
             assert_eq!(update.overrides.rollout, None);
             Some(update.overrides.tried.map(|tried| tried.reason))

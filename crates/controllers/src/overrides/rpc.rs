@@ -4,36 +4,36 @@
 use std::time::Duration;
 
 use futures_util::future::join_all;
-use hafleet_api::call::{Answer, received};
+use hafleet_api::call::{RpcResult, received};
 use hafleet_api::convert::timestamp;
-use hafleet_api::gate::Note;
+use hafleet_api::gate::AuditContext;
 use hafleet_api::overrides::{OverrideChange, OverrideWrite, state_message};
-use hafleet_api::relay::OwnClient;
+use hafleet_api::relay::InProcessClient;
 use hafleet_api::v1::admin_server::Admin;
 use hafleet_api::{Failure, v1};
 use hafleet_cluster::Member;
 use hafleet_dataplane::{LocalNode, SpecOrigin};
 use hafleet_model::overrides::{AdminState, NodeDrain, ServerOverride, ServerPath};
 use hafleet_model::{DocumentKind, NodeId, Overrides};
-use hafleet_state::{Author, Fleet, OverridesUpdate, Written, now_ms};
+use hafleet_state::{Author, Fleet, OverridesUpdate, WriteResult, now_ms};
 use tonic::{Request, Response};
 
 use super::change;
-use super::targets::{Known, KnownNode, KnownServers};
+use super::targets::{OverrideTargets, KnownNode, KnownServers};
 
 /// How long to wait for a node to report its disabled servers.
-const LOOK: Duration = Duration::from_secs(2);
+const GET_NODE_TIMEOUT: Duration = Duration::from_secs(2);
 
 pub async fn list(
     local: &LocalNode,
     _: Request<v1::ListOverridesRequest>,
-) -> Answer<v1::ListOverridesResponse> {
-    let overrides = local.fleet.overrides.holding();
+) -> RpcResult<v1::ListOverridesResponse> {
+    let overrides = local.fleet.overrides.unexpired();
     let servers = known_servers(local);
     let header = local.fleet.overrides.document();
     let node = |(id, drain): (NodeId, NodeDrain)| {
         let without_effect =
-            (!local.fleet.is_known(&id)).then(|| "there is no such node".to_owned());
+            (!local.fleet.is_member(&id)).then(|| "there is no such node".to_owned());
         v1::NodeOverride {
             node_id: id.to_string(),
             provenance: Some(drain.provenance.into()),
@@ -41,7 +41,7 @@ pub async fn list(
         }
     };
     let server = |(path, server): (ServerPath, ServerOverride)| v1::ServerOverride {
-        without_effect: servers.lack_of(&path).unwrap_or_default(),
+        without_effect: servers.describe_missing(&path).unwrap_or_default(),
         backend: path.backend,
         server: path.server,
         state: server
@@ -53,7 +53,7 @@ pub async fn list(
     };
     let conflicts = local
         .fleet
-        .conflicts_of(DocumentKind::Overrides)
+        .open_conflicts(DocumentKind::Overrides)
         .into_iter();
     Ok(Response::new(v1::ListOverridesResponse {
         revision: header.map(|document| document.header().clone().into()),
@@ -66,37 +66,37 @@ pub async fn list(
 pub async fn drain(
     local: &LocalNode,
     request: Request<v1::DrainNodeRequest>,
-) -> Answer<v1::WriteOverrideResponse> {
+) -> RpcResult<v1::WriteOverrideResponse> {
     let (audit, author, request) = received(request)?;
-    audit.about(request.node_id.as_str());
+    audit.set_subject(request.node_id.as_str());
     write_override(local, OverrideWrite::drain(author, request)?, None, &audit).await
 }
 
 pub async fn undrain(
     local: &LocalNode,
     request: Request<v1::UndrainNodeRequest>,
-) -> Answer<v1::WriteOverrideResponse> {
+) -> RpcResult<v1::WriteOverrideResponse> {
     let (audit, author, request) = received(request)?;
-    audit.about(request.node_id.as_str());
+    audit.set_subject(request.node_id.as_str());
     write_override(local, OverrideWrite::undrain(author, request)?, None, &audit).await
 }
 
 pub async fn state<A: Admin>(
     local: &LocalNode,
-    client: &OwnClient<A>,
+    client: &InProcessClient<A>,
     request: Request<v1::SetServerStateRequest>,
-) -> Answer<v1::WriteOverrideResponse> {
+) -> RpcResult<v1::WriteOverrideResponse> {
     let (audit, author, request) = received(request)?;
-    audit.about(format!("{}/{}", request.backend, request.server));
+    audit.set_subject(format!("{}/{}", request.backend, request.server));
     let write = OverrideWrite::state(author, request)?;
-    local.fleet.expect_leader()?;
+    local.fleet.require_leader()?;
     let mut disabled_before_adoption = None;
     if let OverrideChange::State {
         server,
         state: AdminState::Ready,
         ..
     } = &write.change
-        && is_taken_out(&local.fleet, client, server).await
+        && was_disabled_before_adoption(&local.fleet, client, server).await
     {
         disabled_before_adoption = Some(server.clone());
     }
@@ -106,27 +106,27 @@ pub async fn state<A: Admin>(
 pub async fn weight(
     local: &LocalNode,
     request: Request<v1::SetServerWeightRequest>,
-) -> Answer<v1::WriteOverrideResponse> {
+) -> RpcResult<v1::WriteOverrideResponse> {
     let (audit, author, request) = received(request)?;
-    audit.about(format!("{}/{}", request.backend, request.server));
+    audit.set_subject(format!("{}/{}", request.backend, request.server));
     write_override(local, OverrideWrite::weight(author, request)?, None, &audit).await
 }
 
 pub async fn forget(
     local: &LocalNode,
     request: Request<v1::ForgetNodeRequest>,
-) -> Answer<v1::WriteOverrideResponse> {
+) -> RpcResult<v1::WriteOverrideResponse> {
     let (audit, author, request) = received(request)?;
-    audit.about(request.node_id.as_str());
+    audit.set_subject(request.node_id.as_str());
     write_override(local, OverrideWrite::forget(author, request)?, None, &audit).await
 }
 
 pub async fn dismiss(
     local: &LocalNode,
     request: Request<v1::DismissConflictRequest>,
-) -> Answer<v1::WriteOverrideResponse> {
+) -> RpcResult<v1::WriteOverrideResponse> {
     let (audit, author, request) = received(request)?;
-    audit.about(request.revision.as_str());
+    audit.set_subject(request.revision.as_str());
     write_override(local, OverrideWrite::dismiss(author, request)?, None, &audit).await
 }
 
@@ -135,33 +135,33 @@ pub(crate) async fn write_override(
     local: &LocalNode,
     write: OverrideWrite,
     disabled_before_adoption: Option<ServerPath>,
-    audit: &Note,
-) -> Answer<v1::WriteOverrideResponse> {
-    local.fleet.expect_leader()?;
+    audit: &AuditContext,
+) -> RpcResult<v1::WriteOverrideResponse> {
+    local.fleet.require_leader()?;
     let intent = &write.intent;
     let overrides = &local.fleet.overrides;
     let changes_membership = matches!(
         write.change,
         OverrideChange::Forget { .. } | OverrideChange::Leave { .. }
     );
-    if changes_membership && !intent.force && !overrides.is_settled(&intent.author).await {
+    if changes_membership && !intent.force && !overrides.ensure_committed(&intent.author).await {
         let message = "membership changes one node at a time, and a quorum has not yet confirmed the previous \
              override; nothing was written, try again";
         return Err(Failure::TimedOut(message.to_owned()).into());
     }
-    let targets = Known {
-        taken_out: disabled_before_adoption,
-        ..known_things(local)
+    let targets = OverrideTargets {
+        disabled_before_adoption,
+        ..override_targets(local)
     };
     let rewrite = |stored: &Overrides| -> Result<Option<OverridesUpdate>, Failure> {
         let now_ms = now_ms();
-        let active = stored.clone().holding(now_ms);
+        let active = stored.clone().without_expired(now_ms);
         change::rewrite(active, &write, &targets, now_ms)
     };
-    let written = overrides.rewrite(Author::of(intent), rewrite);
+    let written = overrides.rewrite(Author::from_intent(intent), rewrite);
     if let Some(written) = written.await? {
-        let mut response: Response<v1::WriteOverrideResponse> = Written::from(written).answer(audit);
-        response.get_mut().until = end_of(local, &write.change);
+        let mut response: Response<v1::WriteOverrideResponse> = WriteResult::from(written).into_response(audit);
+        response.get_mut().until = expiry_time(local, &write.change);
         return Ok(response);
     }
     let Some(current) = overrides.document() else {
@@ -173,12 +173,12 @@ pub(crate) async fn write_override(
             ..v1::WriteOverrideResponse::default()
         }));
     };
-    let written = Written::as_it_is(&local.fleet.cluster, &current, &intent.author);
-    Ok(written.await.answer(audit))
+    let written = WriteResult::confirm_existing(&local.fleet.cluster, &current, &intent.author);
+    Ok(written.await.into_response(audit))
 }
 
 /// Returns the expiry time of the override that `change` affects, if it has one.
-fn end_of(local: &LocalNode, change: &OverrideChange) -> Option<pbjson_types::Timestamp> {
+fn expiry_time(local: &LocalNode, change: &OverrideChange) -> Option<pbjson_types::Timestamp> {
     let overrides = local.fleet.overrides.newest().value;
     let provenance = match change {
         // The server stays ready permanently, even though an explicit `ready` override expires.
@@ -200,7 +200,7 @@ fn end_of(local: &LocalNode, change: &OverrideChange) -> Option<pbjson_types::Ti
     provenance?.until_ms.map(timestamp)
 }
 
-fn known_things(local: &LocalNode) -> Known {
+fn override_targets(local: &LocalNode) -> OverrideTargets {
     let view = local.fleet.view();
     let node = |member: &Member| KnownNode {
         id: member.report.id.clone(),
@@ -213,23 +213,23 @@ fn known_things(local: &LocalNode) -> Known {
         let revision_ids = revision_ids.map(|conflict| (kind, conflict.header.stamp));
         revision_ids.collect::<Vec<_>>()
     });
-    Known {
+    OverrideTargets {
         nodes: view.members.iter().map(node).collect(),
         servers: known_servers(local),
         conflicts: conflicts.collect(),
-        taken_out: None,
+        disabled_before_adoption: None,
     }
 }
 
 /// Returns whether any live node keeps `server` disabled because it was disabled before the agent adopted HAProxy.
-async fn is_taken_out<A: Admin>(fleet: &Fleet, client: &OwnClient<A>, server: &ServerPath) -> bool {
+async fn was_disabled_before_adoption<A: Admin>(fleet: &Fleet, client: &InProcessClient<A>, server: &ServerPath) -> bool {
     let server = server.to_string();
-    let nodes = fleet.others_with_haproxy().into_iter();
+    let nodes = fleet.live_peers_with_haproxy().into_iter();
     let requests = nodes.chain([fleet.node.clone()]).map(|node| async move {
         let node_id = node.to_string();
         let mut client = client.clone();
         let response = client.get_node(v1::GetNodeRequest { node_id });
-        let response = tokio::time::timeout(LOOK, response).await;
+        let response = tokio::time::timeout(GET_NODE_TIMEOUT, response).await;
         response.ok()?.ok().map(Response::into_inner)
     });
     let details = join_all(requests).await;
@@ -240,11 +240,11 @@ async fn is_taken_out<A: Admin>(fleet: &Fleet, client: &OwnClient<A>, server: &S
 /// Returns the servers of the fleet's spec, including discovered ones, of the canary spec, and of this node's local
 /// configuration.
 fn known_servers(local: &LocalNode) -> KnownServers {
-    let local_config = local.local_config.newest();
+    let local_config = local.local_config.current();
     let local_config = local_config.and_then(|local_config| local.renderer.read(local_config.spec(), SpecOrigin::Stored).ok());
     let mut known = KnownServers::default();
     for current in local.renderer.all_current().chain(local_config) {
-        known.add(KnownServers::of(current.rendered()));
+        known.merge(KnownServers::from_rendered(current.rendered()));
     }
     known
 }

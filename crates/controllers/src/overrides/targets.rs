@@ -2,24 +2,24 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use hafleet_haproxy::Rendered;
+use hafleet_haproxy::RenderedConfig;
 use hafleet_kit::abridged;
 use hafleet_model::overrides::{Removal, ServerPath};
-use hafleet_model::{DocumentKind, NodeId, Stamp};
+use hafleet_model::{DocumentKind, NodeId, RevisionId};
 
 /// The maximum number of names suggested for an unknown name.
-const MAX_OFFERED: usize = 5;
+const MAX_SUGGESTIONS: usize = 5;
 
 /// A snapshot of everything that an override can refer to.
 #[derive(Debug, Default)]
-pub(crate) struct Known {
+pub(crate) struct OverrideTargets {
     /// All nodes, including removed nodes that are still live.
     pub(crate) nodes: Vec<KnownNode>,
     pub(crate) servers: KnownServers,
     /// The conflicting revisions, including dismissed ones.
-    pub(crate) conflicts: Vec<(DocumentKind, Stamp)>,
+    pub(crate) conflicts: Vec<(DocumentKind, RevisionId)>,
     /// The server in the request, if it was disabled before the agent adopted HAProxy.
-    pub(crate) taken_out: Option<ServerPath>,
+    pub(crate) disabled_before_adoption: Option<ServerPath>,
 }
 
 #[derive(Debug)]
@@ -30,13 +30,13 @@ pub(crate) struct KnownNode {
     pub(crate) is_live: bool,
 }
 
-impl Known {
-    pub(crate) fn of(&self, id: &NodeId) -> Option<&KnownNode> {
+impl OverrideTargets {
+    pub(crate) fn node(&self, id: &NodeId) -> Option<&KnownNode> {
         self.nodes.iter().find(|node| node.id == *id)
     }
 
     /// Returns whether the fleet has a live node other than `node` that is not in `removed`.
-    pub(crate) fn has_another(&self, node: &NodeId, removed: &BTreeMap<NodeId, Removal>) -> bool {
+    pub(crate) fn has_other_live_node(&self, node: &NodeId, removed: &BTreeMap<NodeId, Removal>) -> bool {
         let mut nodes = self.nodes.iter();
         nodes.any(|other| other.id != *node && other.is_live && !removed.contains_key(&other.id))
     }
@@ -45,23 +45,23 @@ impl Known {
 /// The servers from the spec, discovery, raw text and templates, grouped by backend.
 #[derive(Debug, Clone, Default)]
 pub(crate) struct KnownServers {
-    all: BTreeMap<String, BTreeSet<String>>,
+    by_backend: BTreeMap<String, BTreeSet<String>>,
     /// The servers defined in raw text or a template, whose weight hafleet does not manage.
-    written: BTreeSet<ServerPath>,
+    raw: BTreeSet<ServerPath>,
 }
 
 impl KnownServers {
-    pub(crate) fn of(rendered: &Rendered) -> Self {
+    pub(crate) fn from_rendered(rendered: &RenderedConfig) -> Self {
         let servers = rendered.servers();
         let servers = servers.map(|server| (&*server.backend, &*server.name));
-        let raw = rendered.written().iter();
+        let raw = rendered.raw_servers().iter();
         let raw = raw.map(|server| (server.backend.as_str(), server.name.as_str()));
         let mut known = Self::default();
         for (backend, name) in servers.chain(raw.clone()) {
-            let servers = known.all.entry(backend.to_owned()).or_default();
+            let servers = known.by_backend.entry(backend.to_owned()).or_default();
             servers.insert(name.to_owned());
         }
-        known.written = raw
+        known.raw = raw
             .map(|(backend, server)| ServerPath {
                 backend: backend.to_owned(),
                 server: server.to_owned(),
@@ -70,34 +70,34 @@ impl KnownServers {
         known
     }
 
-    pub(crate) fn add(&mut self, others: Self) {
-        for (backend, servers) in others.all {
-            self.all.entry(backend).or_default().extend(servers);
+    pub(crate) fn merge(&mut self, others: Self) {
+        for (backend, servers) in others.by_backend {
+            self.by_backend.entry(backend).or_default().extend(servers);
         }
-        self.written.extend(others.written);
+        self.raw.extend(others.raw);
     }
 
     /// Creates a single backend with the servers `names`.
     #[cfg(test)]
-    pub(crate) fn of_names(backend: &str, names: &[&str]) -> Self {
+    pub(crate) fn from_names(backend: &str, names: &[&str]) -> Self {
         let names = names.iter().map(|name| (*name).to_owned());
         Self {
-            all: [(backend.to_owned(), names.collect())].into(),
-            written: BTreeSet::new(),
+            by_backend: [(backend.to_owned(), names.collect())].into(),
+            raw: BTreeSet::new(),
         }
     }
 
     /// Returns whether the server at `path` is defined in raw text or a template. Its state can be overridden, but its
     /// weight cannot.
-    pub(crate) fn is_written(&self, path: &ServerPath) -> bool {
-        self.written.contains(path)
+    pub(crate) fn is_raw(&self, path: &ServerPath) -> bool {
+        self.raw.contains(path)
     }
 
     /// Returns an error message with suggestions if there is no server at `path`.
-    pub(crate) fn lack_of(&self, path: &ServerPath) -> Option<String> {
+    pub(crate) fn describe_missing(&self, path: &ServerPath) -> Option<String> {
         let ServerPath { backend, server } = path;
-        let Some(servers) = self.all.get(backend) else {
-            let suggestions = offer(backend, self.all.keys().map(String::as_str));
+        let Some(servers) = self.by_backend.get(backend) else {
+            let suggestions = suggest(backend, self.by_backend.keys().map(String::as_str));
             return Some(match suggestions.as_str() {
                 "" => format!(
                     "there is no backend {backend} with servers; servers from `server-template` lines are not supported"
@@ -105,19 +105,19 @@ impl KnownServers {
                 names => format!("there is no backend {backend} with servers; known backends: {names}"),
             });
         };
-        let names = offer(server, servers.iter().map(String::as_str));
+        let names = suggest(server, servers.iter().map(String::as_str));
         let exists = servers.contains(server);
         (!exists).then(|| format!("backend {backend} has no server {server}; its servers are {names}"))
     }
 }
 
 /// Formats a list of the `names` that are most similar to `requested`.
-pub(crate) fn offer<'a>(requested: &str, names: impl Iterator<Item = &'a str>) -> String {
+pub(crate) fn suggest<'a>(requested: &str, names: impl Iterator<Item = &'a str>) -> String {
     let mut names: Vec<_> = names
         .map(|name| (strsim::jaro_winkler(requested, name), name))
         .collect();
     names.sort_by(|(score_a, a), (score_b, b)| score_b.total_cmp(score_a).then_with(|| a.cmp(b)));
-    abridged(names.into_iter().map(|(_, name)| name), MAX_OFFERED)
+    abridged(names.into_iter().map(|(_, name)| name), MAX_SUGGESTIONS)
 }
 
 #[cfg(test)]
@@ -127,21 +127,21 @@ mod tests {
     fn known() -> KnownServers {
         let servers = (1..=8).map(|number| format!("web{number}"));
         KnownServers {
-            all: [("shop".to_owned(), servers.collect())].into(),
-            written: BTreeSet::new(),
+            by_backend: [("shop".to_owned(), servers.collect())].into(),
+            raw: BTreeSet::new(),
         }
     }
 
     #[test]
     fn unknown_name_suggests_similar_names() {
-        let describe = |path: &str| known().lack_of(&path.parse().unwrap());
+        let describe = |path: &str| known().describe_missing(&path.parse().unwrap());
         assert_eq!(describe("shop/web3"), None);
         let message = describe("shop/web33").unwrap();
         assert!(message.contains("its servers are web3, "), "{message}");
         assert!(message.contains("and 3 more"), "{message}");
         let message = describe("shp/web3").unwrap();
         assert!(message.contains("no backend shp") && message.contains("known backends: shop"));
-        let message = KnownServers::default().lack_of(&"a/b".parse().unwrap());
+        let message = KnownServers::default().describe_missing(&"a/b".parse().unwrap());
         assert!(message.unwrap().contains("server-template"));
     }
 }

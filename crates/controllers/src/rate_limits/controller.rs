@@ -12,32 +12,32 @@ use std::time::Duration;
 
 use hafleet_api::v1;
 use hafleet_dataplane::Renderer;
-use hafleet_haproxy::render::SharedRate;
-use hafleet_haproxy::runtime::{Clients, keep_most};
+use hafleet_haproxy::render::SharedRateLimit;
+use hafleet_haproxy::runtime::{ClientRates, keep_busiest};
 use hafleet_model::{NodeId, with_causes};
-use hafleet_state::{Activation, Outcome, Pace, Peer, Reconcile};
+use hafleet_state::{Activation, Outcome, Schedule, Peer, Reconcile};
 use parking_lot::Mutex;
 use tokio::time::Instant;
 
 /// The interval at which counts are exchanged with the leader.
-pub const PACE: Pace = Pace::every_ms(1_000).backoff_ms(1_000, 5_000);
+pub const SCHEDULE: Schedule = Schedule::every_ms(1_000).backoff_ms(1_000, 5_000);
 
 /// The leader discards a node's counts after this time.
-const STALE: Duration = Duration::from_secs(3);
+const COUNTS_TTL: Duration = Duration::from_secs(3);
 
 /// Per-client request counts, keyed by the stick table name of the rate limit.
-pub(crate) type Counted = BTreeMap<String, Clients>;
+pub(crate) type CountsByLimit = BTreeMap<String, ClientRates>;
 
 /// The latest counts that the leader has received from each node. Clones share the same state.
 #[derive(Clone, Default)]
-pub struct Counts(Arc<Mutex<BTreeMap<NodeId, (Instant, Counted)>>>);
+pub struct FleetCounts(Arc<Mutex<BTreeMap<NodeId, (Instant, CountsByLimit)>>>);
 
-impl Counts {
+impl FleetCounts {
     /// Records the counts of `node`, and returns the sum of the other nodes' counts.
-    pub(crate) fn exchange(&self, node: NodeId, counts: Counted, now: Instant) -> Counted {
+    pub(crate) fn exchange(&self, node: NodeId, counts: CountsByLimit, now: Instant) -> CountsByLimit {
         let mut by_node = self.0.lock();
-        by_node.retain(|_, (at, _)| now.saturating_duration_since(*at) < STALE);
-        let mut others = Counted::new();
+        by_node.retain(|_, (at, _)| now.saturating_duration_since(*at) < COUNTS_TTL);
+        let mut others = CountsByLimit::new();
         for (_, (_, counts)) in by_node.iter().filter(|(other, _)| **other != node) {
             for (limit, clients) in counts {
                 let sums = others.entry(limit.clone()).or_default();
@@ -51,7 +51,7 @@ impl Counts {
         drop(by_node);
         let others = others.into_iter();
         others
-            .map(|(limit, clients)| (limit, keep_most(clients)))
+            .map(|(limit, clients)| (limit, keep_busiest(clients)))
             .collect()
     }
 }
@@ -61,16 +61,16 @@ pub struct RateLimitController {
     /// Provides access to the fleet and the local HAProxy.
     pub renderer: Renderer,
     /// The counters that this node collects while it leads.
-    pub counts: Counts,
+    pub counts: FleetCounts,
 }
 
 impl RateLimitController {
-    async fn exchange(&self, rates: &[SharedRate], leader: &NodeId) -> Result<(), String> {
+    async fn exchange(&self, rates: &[SharedRateLimit], leader: &NodeId) -> Result<(), String> {
         let (fleet, inspector) = (&self.renderer.fleet, &self.renderer.inspector);
-        let node_count = self.renderer.shared_limits.among();
-        let mut local = Counted::new();
+        let node_count = self.renderer.shared_limits.share_count();
+        let mut local = CountsByLimit::new();
         for rate in rates {
-            let clients = inspector.clients(rate, node_count).await;
+            let clients = inspector.client_rates(rate, node_count).await;
             let clients = clients.map_err(|error| with_causes(&error))?;
             local.insert(rate.table.clone(), clients);
         }
@@ -86,7 +86,7 @@ impl RateLimitController {
         };
         for rate in rates {
             if let Some(clients) = others.get(&rate.table) {
-                let result = inspector.tell_clients(rate, clients).await;
+                let result = inspector.set_remote_client_rates(rate, clients).await;
                 result.map_err(|error| with_causes(&error))?;
             }
         }
@@ -100,11 +100,11 @@ impl Reconcile for RateLimitController {
     async fn reconcile(&mut self, _: Activation) -> Outcome {
         let rates = self.renderer.inspector.shared_rates();
         if rates.is_empty() {
-            return Outcome::Inert("there are no fleet-wide rate limits");
+            return Outcome::Idle("there are no fleet-wide rate limits");
         }
         let leader = self.renderer.fleet.view().leadership.leader.clone();
         let Some(leader) = leader else {
-            return Outcome::Inert("no leader; each load balancer counts only its own requests");
+            return Outcome::Idle("no leader; each load balancer counts only its own requests");
         };
         match self.exchange(&rates, &leader).await {
             Ok(()) => Outcome::Done,
@@ -115,8 +115,8 @@ impl Reconcile for RateLimitController {
     }
 }
 
-pub(crate) fn to_messages(counts: Counted) -> Vec<v1::CountedClients> {
-    let to_message = |(limit, clients): (String, Clients)| v1::CountedClients {
+pub(crate) fn to_messages(counts: CountsByLimit) -> Vec<v1::CountedClients> {
+    let to_message = |(limit, clients): (String, ClientRates)| v1::CountedClients {
         limit,
         clients: clients
             .into_iter()
@@ -130,7 +130,7 @@ pub(crate) fn to_messages(counts: Counted) -> Vec<v1::CountedClients> {
 ///
 /// # Errors
 /// Fails if a client is not an IPv6 or IPv4-mapped address.
-pub(crate) fn from_messages(limits: Vec<v1::CountedClients>) -> Result<Counted, String> {
+pub(crate) fn from_messages(limits: Vec<v1::CountedClients>) -> Result<CountsByLimit, String> {
     let parse = |message: v1::CountedClients| {
         let clients = message.clients.into_iter().map(|(client, count)| {
             let client: Result<Ipv6Addr, _> = client.parse();
@@ -140,7 +140,7 @@ pub(crate) fn from_messages(limits: Vec<v1::CountedClients>) -> Result<Counted, 
         });
         Ok((
             message.limit,
-            keep_most(clients.collect::<Result<_, String>>()?),
+            keep_busiest(clients.collect::<Result<_, String>>()?),
         ))
     };
     limits.into_iter().map(parse).collect()
@@ -152,13 +152,13 @@ mod tests {
 
     #[test]
     fn exchange_returns_recent_counts_of_other_nodes() {
-        let (counts, start) = (Counts::default(), Instant::now());
+        let (counts, start) = (FleetCounts::default(), Instant::now());
         let exchange = |node: &str, count: u32, seconds: u64| {
             let client = "::ffff:192.0.2.7".parse().unwrap();
             let local = [("web:limit:0".to_owned(), [(client, count)].into())];
             let at = start + Duration::from_secs(seconds);
             let others = counts.exchange(node.parse().unwrap(), local.into(), at);
-            others.values().flat_map(Clients::values).sum::<u32>()
+            others.values().flat_map(ClientRates::values).sum::<u32>()
         };
         assert_eq!(exchange("n1", 100, 0), 0);
         assert_eq!(exchange("n2", 20, 0), 100);

@@ -1,22 +1,22 @@
 //! The RPC through which the leader aggregates the counters of fleet-wide rate limits.
 
-use hafleet_api::call::{Answer, calling_node};
+use hafleet_api::call::{RpcResult, calling_node};
 use hafleet_api::{Failure, v1};
 use hafleet_state::Fleet;
 use tokio::time::Instant;
 use tonic::{Request, Response};
 
-use super::controller::Counts;
+use super::controller::FleetCounts;
 use super::controller::{from_messages, to_messages};
 
 /// Records the calling node's counts, and responds with the sum of the other nodes' counts.
 pub async fn share(
     fleet: &Fleet,
-    counts: &Counts,
+    counts: &FleetCounts,
     request: Request<v1::ShareCountsRequest>,
-) -> Answer<v1::ShareCountsResponse> {
+) -> RpcResult<v1::ShareCountsResponse> {
     let node = calling_node(&request)?;
-    fleet.expect_leader()?;
+    fleet.require_leader()?;
     let received = from_messages(request.into_inner().limits)
         .map_err(|problem| Failure::invalid("limits", problem))?;
     let others = counts.exchange(node, received, Instant::now());

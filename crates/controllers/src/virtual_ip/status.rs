@@ -8,7 +8,7 @@ use hafleet_cluster::{Member, View};
 use hafleet_state::Fleet;
 
 /// Returns the holders of each floating IP. Nodes report their own VIPs, and the leader reports the Elastic IPs.
-pub fn addresses(fleet: &Fleet, view: &View) -> Vec<v1::AddressStatus> {
+pub fn floating_ip_statuses(fleet: &Fleet, view: &View) -> Vec<v1::AddressStatus> {
     let spec = fleet.specs.newest();
     let addresses = spec.iter().flat_map(|loaded| loaded.spec.virtual_routers());
     let addresses = addresses.map(|(address, _)| {

@@ -2,17 +2,17 @@
 
 use hafleet_api::v1;
 
-use super::of_spec;
+use super::spec_notice;
 use crate::Session;
 use crate::fields::Fields;
-use crate::fleet::Refused;
+use crate::client::RequestError;
 use crate::notice::Notice;
 
 type Admin = v1::admin_client::AdminClient<crate::Connection>;
 
 impl Session {
     /// Performs the form's action. The form's digest ensures that only the displayed rollout is affected.
-    pub(super) async fn lead_rollout(&self, fields: &Fields) -> Result<Notice, Refused> {
+    pub(super) async fn control_rollout(&self, fields: &Fields) -> Result<Notice, RequestError> {
         let expected_digest = fields.text("digest").to_owned();
         let comment = fields.text("comment").to_owned();
         let action = fields.text("do");
@@ -25,7 +25,7 @@ impl Session {
                 };
                 let promote =
                     |mut admin: Admin| async move { admin.promote_rollout(request).await };
-                return Ok(of_spec(self.fleet.ask(promote).await?, "Applied."));
+                return Ok(spec_notice(self.fleet.call(promote).await?, "Applied."));
             }
             "pause" => {
                 let request = v1::PauseRolloutRequest {
@@ -33,7 +33,7 @@ impl Session {
                     comment,
                 };
                 let pause = |mut admin: Admin| async move { admin.pause_rollout(request).await };
-                self.fleet.ask(pause).await?;
+                self.fleet.call(pause).await?;
                 "Rollout paused until it is resumed or aborted."
             }
             "resume" => {
@@ -42,7 +42,7 @@ impl Session {
                     comment,
                 };
                 let resume = |mut admin: Admin| async move { admin.resume_rollout(request).await };
-                self.fleet.ask(resume).await?;
+                self.fleet.call(resume).await?;
                 "Rollout resumed."
             }
             "abort" => {
@@ -52,11 +52,11 @@ impl Session {
                     ..Default::default()
                 };
                 let abort = |mut admin: Admin| async move { admin.abort_rollout(request).await };
-                self.fleet.ask(abort).await?;
+                self.fleet.call(abort).await?;
                 "Rollout aborted: all load balancers run the fleet's spec."
             }
-            _ => return Err(Refused::from("select an action".to_owned())),
+            _ => return Err(RequestError::from("select an action".to_owned())),
         };
-        Ok(Notice::done(message))
+        Ok(Notice::success(message))
     }
 }

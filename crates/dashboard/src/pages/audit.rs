@@ -4,25 +4,25 @@ use hafleet_api::v1::{self, audit_record::Outcome};
 use hafleet_identity::Role;
 use maud::{Markup, html};
 
-use crate::fleet::Refused;
-use crate::page::{Parts, View};
-use crate::words;
+use crate::client::RequestError;
+use crate::page::{LiveParts, PageContext};
+use crate::formatting;
 
-const MOST: u32 = 200;
+const MAX_RECORDS: u32 = 200;
 
-pub(crate) async fn page(context: &View<'_>, parts: &mut Parts) -> Result<(String, Markup), Refused> {
-    if !context.may(Role::Operator) {
+pub(crate) async fn page(context: &PageContext<'_>, parts: &mut LiveParts) -> Result<(String, Markup), RequestError> {
+    if !context.has_role(Role::Operator) {
         let title = super::title("The audit log requires the operator or admin role", &[]);
         return Ok(("Audit".to_owned(), parts.live("summary", title)));
     }
     let request = v1::ListAuditRequest {
-        limit: MOST,
+        limit: MAX_RECORDS,
         ..Default::default()
     };
     let list = |mut admin: v1::admin_client::AdminClient<_>| async move {
         admin.list_audit(request).await
     };
-    let response = context.session.fleet.ask(list).await?;
+    let response = context.session.fleet.call(list).await?;
     let denied = response
         .records
         .iter()
@@ -30,15 +30,15 @@ pub(crate) async fn page(context: &View<'_>, parts: &mut Parts) -> Result<(Strin
         .count();
     let headline = match denied {
         0 => "No denied calls".to_owned(),
-        denied => format!("{} denied", words::some(denied, "call")),
+        denied => format!("{} denied", formatting::plural(denied, "call")),
     };
-    let missing = words::names(response.missing.iter().map(String::as_str));
+    let missing = formatting::names(response.missing.iter().map(String::as_str));
     let facts = [html! { @if !missing.is_empty() { "records missing from " (missing) } }];
     let rows = html! {
         tbody #records {
             @for record in &response.records {
                 tr {
-                    td { (words::time(record.at.as_ref())) }
+                    td { (formatting::time(record.at.as_ref())) }
                     th scope="row" { (record.caller) }
                     td { (record.method) " " (record.subject) }
                     td { @match record.outcome() {

@@ -7,23 +7,23 @@ use hafleet_api::v1::{self, ServerState};
 use hafleet_identity::Role;
 use maud::{Markup, html};
 
-use super::matrix::{Cell, Matrix, Row, State};
-use crate::fields::{Fields, encoded};
-use crate::fleet::{Refused, Seen};
-use crate::page::{Parts, View, lasting};
-use crate::words;
+use super::matrix::{Cell, Matrix, Row, CellState};
+use crate::fields::{Fields, url_encode};
+use crate::client::{RequestError, Snapshot};
+use crate::page::{LiveParts, PageContext, duration_select};
+use crate::formatting;
 
 /// Maximum number of table rows. Only a folded table can reach it.
 const MAX_ROWS: usize = 60;
 /// Maximum number of backends in the picker. With more, it shows the unhealthy ones and a search field.
-const FEW: usize = 12;
+const MAX_PICKER_BACKENDS: usize = 12;
 
 /// Server counts by backend name: the minimum and the maximum number that are up on any load balancer, and the total.
-type Backends = BTreeMap<String, (usize, usize, usize)>;
+type BackendCounts = BTreeMap<String, (usize, usize, usize)>;
 
-pub(crate) async fn page(context: &View<'_>, parts: &mut Parts) -> Result<(String, Markup), Refused> {
-    let snapshot = context.seen;
-    let backends = backends(snapshot);
+pub(crate) async fn page(context: &PageContext<'_>, parts: &mut LiveParts) -> Result<(String, Markup), RequestError> {
+    let snapshot = context.snapshot;
+    let backends = count_servers(snapshot);
     let name = context.query.text("name").to_owned();
     if name.is_empty() {
         let (headline, hint) = match backends.is_empty() {
@@ -48,20 +48,20 @@ pub(crate) async fn page(context: &View<'_>, parts: &mut Parts) -> Result<(Strin
     let list = |mut admin: v1::admin_client::AdminClient<_>| async move {
         admin.list_overrides(v1::ListOverridesRequest {}).await
     };
-    let overrides = context.session.fleet.ask(list).await?.servers;
-    let overrides: ByHand = overrides
+    let overrides = context.session.fleet.call(list).await?.servers;
+    let overrides: OverrideDescriptions = overrides
         .into_iter()
         .filter(|item| item.backend == name)
-        .filter_map(|item| Some((item.server.clone(), told(&item)?)))
+        .filter_map(|item| Some((item.server.clone(), describe_override(&item)?)))
         .collect();
     let headline = match backends.contains_key(&name) {
-        true => verdict(&name, &matrix),
+        true => health_summary(&name, &matrix),
         false => format!("No reachable load balancer has the backend {name}"),
     };
     let find = context.query.all("find").next();
     let body = html! {
         div.finder {
-            @if backends.len() > FEW { (finder(&name, find, backends.len())) }
+            @if backends.len() > MAX_PICKER_BACKENDS { (search_form(&name, find, backends.len())) }
             (parts.live("picker", picker(&backends, &name, find)))
         }
         (parts.live("summary", super::title(&headline, &[])))
@@ -69,21 +69,21 @@ pub(crate) async fn page(context: &View<'_>, parts: &mut Parts) -> Result<(Strin
             input type="hidden" name="backend" value=(name);
             section.scroll tabindex="0" aria-label="Servers by load balancer" {
                 table.matrix {
-                    (parts.live("heads", heads(&matrix)))
-                    (parts.live("rows", rows(&matrix, &overrides, context.may(Role::Operator))))
+                    (parts.live("heads", table_head(&matrix)))
+                    (parts.live("rows", table_body(&matrix, &overrides, context.has_role(Role::Operator))))
                 }
             }
-            @if context.may(Role::Operator) { (change(&matrix)) }
+            @if context.has_role(Role::Operator) { (change_form(&matrix)) }
         }
     };
     Ok((name, body))
 }
 
 /// Descriptions of overrides, keyed by server name.
-type ByHand = BTreeMap<String, String>;
+type OverrideDescriptions = BTreeMap<String, String>;
 
 /// Describes an override with its author, expiry and comment.
-fn told(item: &v1::ServerOverride) -> Option<String> {
+fn describe_override(item: &v1::ServerOverride) -> Option<String> {
     let provenance = item.provenance.as_ref()?;
     let state = match (item.state(), item.weight) {
         (ServerState::Drain, _) => "drained".to_owned(),
@@ -92,7 +92,7 @@ fn told(item: &v1::ServerOverride) -> Option<String> {
         _ => return None,
     };
     let until = provenance.until.as_ref();
-    let until = until.map(|until| format!(" until {}", words::time(Some(until))));
+    let until = until.map(|until| format!(" until {}", formatting::time(Some(until))));
     let comment = match provenance.comment.as_str() {
         "" => String::new(),
         comment => format!(": {comment}"),
@@ -105,13 +105,13 @@ fn told(item: &v1::ServerOverride) -> Option<String> {
 }
 
 /// Returns the description of the server's override, or else its last health check result.
-fn said<'r>(row: &'r Row, overrides: &'r ByHand) -> &'r str {
+fn row_detail<'r>(row: &'r Row, overrides: &'r OverrideDescriptions) -> &'r str {
     let description = row.servers.first().and_then(|server| overrides.get(server));
-    description.unwrap_or(&row.words)
+    description.unwrap_or(&row.check_detail)
 }
 
-fn backends(snapshot: &Seen) -> Backends {
-    let mut counts = Backends::new();
+fn count_servers(snapshot: &Snapshot) -> BackendCounts {
+    let mut counts = BackendCounts::new();
     for node in &snapshot.overview.nodes {
         let mut node_counts: BTreeMap<&str, (usize, usize)> = BTreeMap::new();
         for backend in &node.backends {
@@ -131,7 +131,7 @@ fn backends(snapshot: &Seen) -> Backends {
 }
 
 /// Returns the backends whose names contain `substring`, least healthy first.
-fn found<'b>(backends: &'b Backends, substring: &str) -> Vec<(&'b String, &'b (usize, usize, usize))> {
+fn search<'b>(backends: &'b BackendCounts, substring: &str) -> Vec<(&'b String, &'b (usize, usize, usize))> {
     let matching = backends.iter().filter(|(name, _)| name.contains(substring));
     let mut matching: Vec<_> = matching.collect();
     matching.sort_by_key(|(_, (min_up, _, total))| (min_up * 1000).checked_div(*total).unwrap_or(1000));
@@ -140,23 +140,23 @@ fn found<'b>(backends: &'b Backends, substring: &str) -> Vec<(&'b String, &'b (u
 
 /// Returns a redirect target if the query names no backend, or if a search has exactly one match. Putting the backend
 /// in the URL ensures that live updates and forms never switch to another one.
-pub(crate) fn lead_on(snapshot: &Seen, query: &Fields) -> Option<String> {
+pub(crate) fn redirect_target(snapshot: &Snapshot, query: &Fields) -> Option<String> {
     let (name, find) = (query.text("name"), query.text("find"));
-    let backends = backends(snapshot);
-    let matching = found(&backends, find);
+    let backends = count_servers(snapshot);
+    let matching = search(&backends, find);
     if let ([(only, _)], false) = (matching.as_slice(), find.is_empty()) {
-        return Some(format!("backends?name={}", encoded(only)));
+        return Some(format!("backends?name={}", url_encode(only)));
     }
     let (worst, _) = matching.first().filter(|_| name.is_empty())?;
     let extra_params = ["find", "done"].into_iter().flat_map(|field| {
         let values = query.all(field);
-        values.map(move |value| format!("&{field}={}", encoded(value)))
+        values.map(move |value| format!("&{field}={}", url_encode(value)))
     });
     let extra_params: String = extra_params.collect();
-    Some(format!("backends?name={}{extra_params}", encoded(worst)))
+    Some(format!("backends?name={}{extra_params}", url_encode(worst)))
 }
 
-fn finder(name: &str, find: Option<&str>, total: usize) -> Markup {
+fn search_form(name: &str, find: Option<&str>, total: usize) -> Markup {
     html! {
         form.fields role="search" action="backends" {
             input type="hidden" name="name" value=(name);
@@ -169,22 +169,22 @@ fn finder(name: &str, find: Option<&str>, total: usize) -> Markup {
 
 /// Renders the backend picker: all backends, the matches for `find`, or, if there are too many, `selected` and the
 /// unhealthy ones.
-fn picker(backends: &Backends, selected: &str, find: Option<&str>) -> Markup {
-    let mut listed = found(backends, find.unwrap_or_default());
-    if find.is_none() && listed.len() > FEW {
+fn picker(backends: &BackendCounts, selected: &str, find: Option<&str>) -> Markup {
+    let mut listed = search(backends, find.unwrap_or_default());
+    if find.is_none() && listed.len() > MAX_PICKER_BACKENDS {
         let (current, others): (Vec<_>, Vec<_>) =
             listed.into_iter().partition(|(name, _)| *name == selected);
         let unhealthy = others
             .into_iter()
             .filter(|(_, (min_up, _, total))| min_up < total);
-        listed = current.into_iter().chain(unhealthy.take(FEW - 1)).collect();
+        listed = current.into_iter().chain(unhealthy.take(MAX_PICKER_BACKENDS - 1)).collect();
     }
     html! {
         nav.picker #picker aria-label="Backends" {
             @if listed.is_empty() { p.quiet { "No matching backends." } }
             @for (name, (min_up, max_up, total)) in listed {
                 a.is-bad[*min_up == 0 && *total > 0].is-warn[*min_up > 0 && min_up < total]
-                    href={ "backends?name=" (encoded(name)) } aria-current=[(name == selected).then_some("true")] {
+                    href={ "backends?name=" (url_encode(name)) } aria-current=[(name == selected).then_some("true")] {
                     (name) " " small { @if min_up == max_up { (min_up) } @else { (min_up) " to " (max_up) } " of " (total) }
                 }
             }
@@ -193,12 +193,12 @@ fn picker(backends: &Backends, selected: &str, find: Option<&str>) -> Markup {
 }
 
 /// Summarizes the backend's health, giving priority to disagreements between load balancers.
-fn verdict(name: &str, matrix: &Matrix) -> String {
-    let outliers = matrix.rows.iter().filter(|row| row.is_odd());
+fn health_summary(name: &str, matrix: &Matrix) -> String {
+    let outliers = matrix.rows.iter().filter(|row| row.has_outlier());
     let mut columns: BTreeMap<usize, usize> = BTreeMap::new();
     for row in outliers {
         for (column, cell) in row.cells.iter().enumerate() {
-            if cell.state == State::Odd {
+            if cell.state == CellState::Outlier {
                 *columns.entry(column).or_default() += row.servers.len();
             }
         }
@@ -212,40 +212,40 @@ fn verdict(name: &str, matrix: &Matrix) -> String {
     match columns.iter().collect::<Vec<_>>().as_slice() {
         [] if matrix.servers == 0 => format!("{name} has no servers"),
         [] => {
-            let servers = words::some(matrix.servers, "server");
-            let reachable = matrix.answering().count();
-            let agreement = match matrix.lbs.len() == reachable {
+            let servers = formatting::plural(matrix.servers, "server");
+            let reachable = matrix.reachable_columns().count();
+            let agreement = match matrix.node_ids.len() == reachable {
                 true => "and all load balancers agree".to_owned(),
-                false => format!("according to {reachable} of {} load balancers", matrix.lbs.len()),
+                false => format!("according to {reachable} of {} load balancers", matrix.node_ids.len()),
             };
             format!("{name}: {up} of {servers} up, {agreement}")
         }
         [(column, count)] => {
-            let lb = matrix.lbs.get(**column).map(String::as_str).unwrap_or_default();
+            let lb = matrix.node_ids.get(**column).map(String::as_str).unwrap_or_default();
             format!(
                 "{name}: only {lb} reports {} DOWN",
-                words::some(**count, "server")
+                formatting::plural(**count, "server")
             )
         }
         several => format!(
             "{name}: {} report servers DOWN that are UP elsewhere",
-            words::some(several.len(), "load balancer")
+            formatting::plural(several.len(), "load balancer")
         ),
     }
 }
 
-fn heads(matrix: &Matrix) -> Markup {
-    let reachable: Vec<_> = matrix.answering().collect();
+fn table_head(matrix: &Matrix) -> Markup {
+    let reachable: Vec<_> = matrix.reachable_columns().collect();
     html! {
         thead #heads {
             tr {
                 th scope="col" { "Servers" }
-                @if matrix.is_folded { th.places scope="col" { (words::some(matrix.lbs.len(), "load balancer")) } th scope="col" { "Details" } }
+                @if matrix.is_folded { th.places scope="col" { (formatting::plural(matrix.node_ids.len(), "load balancer")) } th scope="col" { "Details" } }
                 @else {
-                    @for (column, lb) in matrix.lbs.iter().enumerate() {
+                    @for (column, lb) in matrix.node_ids.iter().enumerate() {
                         th.cell scope="col" {
                             (lb) br;
-                            @if reachable.contains(&column) { b { (matrix.up_on(column)) } small { " up" } } @else { "unreachable" }
+                            @if reachable.contains(&column) { b { (matrix.up_count(column)) } small { " up" } } @else { "unreachable" }
                         }
                     }
                 }
@@ -256,23 +256,23 @@ fn heads(matrix: &Matrix) -> Markup {
     }
 }
 
-fn rows(matrix: &Matrix, overrides: &ByHand, may_change: bool) -> Markup {
-    let weakest_column = matrix.least();
+fn table_body(matrix: &Matrix, overrides: &OverrideDescriptions, may_change: bool) -> Markup {
+    let weakest_column = matrix.weakest_column();
     html! {
         tbody #rows {
             @for row in matrix.rows.iter().take(MAX_ROWS) {
                 tr {
-                    th scope="row" { (chooser(row, weakest_column, may_change)) }
+                    th scope="row" { (row_label(row, weakest_column, may_change)) }
                     @if matrix.is_folded {
-                        td.places { (strip(row)) }
-                        td.words { (in_words(matrix, row)) }
+                        td.places { (state_strip(row)) }
+                        td.words { (state_summary(matrix, row)) }
                     } @else {
-                        @for cell in &row.cells { (drawn(cell)) }
+                        @for cell in &row.cells { (render_cell(cell)) }
                     }
-                    td.num { (words::count(row.sessions)) }
-                    td.num { @if row.queue > 0 { b { (words::count(row.queue)) } } @else { "0" } }
+                    td.num { (formatting::count(row.sessions)) }
+                    td.num { @if row.queue > 0 { b { (formatting::count(row.queue)) } } @else { "0" } }
                     td.num { (row.weight) }
-                    @if !matrix.is_folded { td.words.quiet[row.group() == 3] { (said(row, overrides)) } }
+                    @if !matrix.is_folded { td.words.quiet[row.rank() == 3] { (row_detail(row, overrides)) } }
                 }
             }
             @if let Some(more) = matrix.rows.get(MAX_ROWS..).filter(|more| !more.is_empty()) {
@@ -284,13 +284,13 @@ fn rows(matrix: &Matrix, overrides: &ByHand, may_change: bool) -> Markup {
 
 /// Renders a row's server names with one checkbox that selects them all. The style sheet counts servers by these
 /// checkboxes.
-fn chooser(row: &Row, weakest_column: Option<usize>, may_change: bool) -> Markup {
-    let names = words::names(row.servers.iter().map(String::as_str));
+fn row_label(row: &Row, weakest_column: Option<usize>, may_change: bool) -> Markup {
+    let names = formatting::names(row.servers.iter().map(String::as_str));
     let is_up = row.is_up();
     let is_up_on_weakest = weakest_column.is_none_or(|column| {
         row.cells
             .get(column)
-            .is_some_and(|cell| cell.state == State::Up)
+            .is_some_and(|cell| cell.state == CellState::Up)
     });
     html! {
         @if may_change {
@@ -302,20 +302,20 @@ fn chooser(row: &Row, weakest_column: Option<usize>, may_change: bool) -> Markup
     }
 }
 
-fn drawn(cell: &Cell) -> Markup {
+fn render_cell(cell: &Cell) -> Markup {
     match cell.state {
-        State::Up => html! { td.cell { small { (cell.word) } (cell.sessions) } },
-        State::Going => html! { td.cell.going { small { (cell.word) } (cell.sessions) } },
-        State::Odd => html! { td.cell.down.odd { (cell.word) } },
-        State::Down => html! { td.cell.down { (cell.word) } },
-        State::Hand => html! { td.cell.hand { (cell.word) } },
-        State::Absent | State::Away => html! { td.cell.away { (cell.word) } },
+        CellState::Up => html! { td.cell { small { (cell.status) } (cell.sessions) } },
+        CellState::Transitioning => html! { td.cell.going { small { (cell.status) } (cell.sessions) } },
+        CellState::Outlier => html! { td.cell.down.odd { (cell.status) } },
+        CellState::Down => html! { td.cell.down { (cell.status) } },
+        CellState::Overridden => html! { td.cell.hand { (cell.status) } },
+        CellState::Absent | CellState::Unreachable => html! { td.cell.away { (cell.status) } },
     }
 }
 
 /// Renders a folded row as an SVG strip with one segment per load balancer. Both shape and colour show the state.
-fn strip(row: &Row) -> Markup {
-    let path = |state: State, shape: &str| {
+fn state_strip(row: &Row) -> Markup {
+    let path = |state: CellState, shape: &str| {
         let mut path = String::new();
         for (column, _) in row
             .cells
@@ -329,11 +329,11 @@ fn strip(row: &Row) -> Markup {
         path
     };
     let states = [
-        ("up", path(State::Up, ".9h.88")),
-        ("odd", path(State::Odd, "0h.88V1h-.88z")),
-        ("all", path(State::Down, "0h.88V1h-.88z")),
-        ("going", path(State::Going, ".5h.88V1h-.88z")),
-        ("hand", path(State::Hand, ".36h.88v.28h-.88z")),
+        ("up", path(CellState::Up, ".9h.88")),
+        ("odd", path(CellState::Outlier, "0h.88V1h-.88z")),
+        ("all", path(CellState::Down, "0h.88V1h-.88z")),
+        ("going", path(CellState::Transitioning, ".5h.88V1h-.88z")),
+        ("hand", path(CellState::Overridden, ".36h.88v.28h-.88z")),
     ];
     html! {
         svg.strip viewBox={ "0 0 " (row.cells.len()) " 1" } preserveAspectRatio="none" aria-hidden="true" {
@@ -342,27 +342,27 @@ fn strip(row: &Row) -> Markup {
     }
 }
 
-fn in_words(matrix: &Matrix, row: &Row) -> Markup {
+fn state_summary(matrix: &Matrix, row: &Row) -> Markup {
     let mut nodes_by_status: BTreeMap<&str, Vec<&str>> = BTreeMap::new();
-    for (lb, cell) in matrix.lbs.iter().zip(&row.cells) {
-        if ![State::Up, State::Away].contains(&cell.state) {
-            nodes_by_status.entry(&cell.word).or_default().push(lb);
+    for (lb, cell) in matrix.node_ids.iter().zip(&row.cells) {
+        if ![CellState::Up, CellState::Unreachable].contains(&cell.state) {
+            nodes_by_status.entry(&cell.status).or_default().push(lb);
         }
     }
-    let reachable = matrix.answering().count();
+    let reachable = matrix.reachable_columns().count();
     html! {
         @if nodes_by_status.is_empty() { span.quiet { "UP on all" } }
         @for (index, (status, lbs)) in nodes_by_status.iter().enumerate() {
             @if index > 0 { ", " }
-            b { (status) " on " @if lbs.len() == reachable { "all" } @else { (words::names(lbs.iter().copied())) } }
+            b { (status) " on " @if lbs.len() == reachable { "all" } @else { (formatting::names(lbs.iter().copied())) } }
         }
-        @if !row.words.is_empty() && !nodes_by_status.is_empty() { ": " (row.words) }
+        @if !row.check_detail.is_empty() && !nodes_by_status.is_empty() { ": " (row.check_detail) }
     }
 }
 
 /// Renders the form for the selected servers: action, duration, comment, and the number of servers that would remain
 /// up. There is no further confirmation.
-fn change(matrix: &Matrix) -> Markup {
+fn change_form(matrix: &Matrix) -> Markup {
     html! {
         fieldset.change {
             legend.skip { "Change selected servers" }
@@ -374,7 +374,7 @@ fn change(matrix: &Matrix) -> Markup {
                 label { input type="radio" name="do" value="ready"; " Ready " small { "Ends drain or maintenance" } }
             }
             div.fields {
-                (lasting())
+                (duration_select())
                 label.grow { "Comment " input name="comment" placeholder="Reason (visible to other users)"; }
                 @if !matrix.is_folded { span.remains { b.left {} " of " (matrix.servers) " servers would remain up" } }
                 button.do { "Change selected servers" }

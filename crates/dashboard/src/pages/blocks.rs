@@ -3,18 +3,18 @@
 use hafleet_api::v1;
 use maud::{Markup, html};
 
-use crate::fleet::Refused;
-use crate::page::{Parts, View, with_commands};
-use crate::words;
+use crate::client::RequestError;
+use crate::page::{LiveParts, PageContext, with_commands};
+use crate::formatting;
 
-pub(crate) async fn page(context: &View<'_>, parts: &mut Parts) -> Result<(String, Markup), Refused> {
+pub(crate) async fn page(context: &PageContext<'_>, parts: &mut LiveParts) -> Result<(String, Markup), RequestError> {
     let list = |mut admin: v1::admin_client::AdminClient<_>| async move {
         admin.list_blocks(v1::ListBlocksRequest::default()).await
     };
-    let response = context.session.fleet.ask(list).await?;
+    let response = context.session.fleet.call(list).await?;
     let headline = match response.networks.len() {
         0 => "No clients are blocked".to_owned(),
-        count => format!("{} blocked", words::some_are(count, "network")),
+        count => format!("{} blocked", formatting::plural_with_verb(count, "network")),
     };
     let failing_nodes = response.nodes.iter().filter(|node| !node.problem.is_empty());
     let mut facts: Vec<_> = failing_nodes
@@ -29,10 +29,10 @@ pub(crate) async fn page(context: &View<'_>, parts: &mut Parts) -> Result<(Strin
                 @let provenance = blocked.provenance.clone().unwrap_or_default();
                 tr {
                     th scope="row" { (blocked.network) }
-                    td.num { (words::count(blocked.refused)) }
+                    td.num { (formatting::count(blocked.refused)) }
                     td { (provenance.author) }
-                    td.less { (words::time(provenance.since.as_ref())) }
-                    td { @if provenance.until.is_some() { (words::time(provenance.until.as_ref())) } @else { "never" } }
+                    td.less { (formatting::time(provenance.since.as_ref())) }
+                    td { @if provenance.until.is_some() { (formatting::time(provenance.until.as_ref())) } @else { "never" } }
                     td.less { (provenance.comment) }
                 }
             }

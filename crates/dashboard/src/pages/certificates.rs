@@ -1,26 +1,26 @@
 //! The Certificates page, which lists the TLS certificates served to clients.
 
 use hafleet_api::v1;
-use hafleet_model::ending::is_near;
+use hafleet_model::expiry::is_near_expiry;
 use jiff::Timestamp;
 use maud::{Markup, html};
 
-use crate::fleet::Refused;
-use crate::page::{Parts, View};
-use crate::words;
+use crate::client::RequestError;
+use crate::page::{LiveParts, PageContext};
+use crate::formatting;
 
 /// The ID prefix of problems that concern these certificates.
-const ABOUT: &str = "certificate-";
+const PROBLEM_ID_PREFIX: &str = "certificate-";
 
 /// A certificate's expiry status, with the remaining time in seconds.
-enum Left {
-    Long(u64),
-    Short(u64),
-    Nothing,
+enum Expiry {
+    Valid(u64),
+    ExpiringSoon(u64),
+    Expired,
 }
 
-impl Left {
-    fn of(item: &v1::CertificateInfo, now: i64) -> Option<Self> {
+impl Expiry {
+    fn new(item: &v1::CertificateInfo, now: i64) -> Option<Self> {
         let certificate = item.certificate.as_ref()?;
         let not_after = certificate.not_after.as_ref()?.seconds;
         let not_before = certificate
@@ -28,22 +28,22 @@ impl Left {
             .as_ref()
             .map_or(i64::MIN, |at| at.seconds);
         let remaining = not_after.saturating_sub(now);
-        Some(match is_near(not_before, not_after, now) {
-            _ if remaining <= 0 => Self::Nothing,
-            true => Self::Short(remaining.unsigned_abs()),
-            false => Self::Long(remaining.unsigned_abs()),
+        Some(match is_near_expiry(not_before, not_after, now) {
+            _ if remaining <= 0 => Self::Expired,
+            true => Self::ExpiringSoon(remaining.unsigned_abs()),
+            false => Self::Valid(remaining.unsigned_abs()),
         })
     }
 }
 
-pub(crate) async fn page(context: &View<'_>, parts: &mut Parts) -> Result<(String, Markup), Refused> {
+pub(crate) async fn page(context: &PageContext<'_>, parts: &mut LiveParts) -> Result<(String, Markup), RequestError> {
     let list = |mut admin: v1::admin_client::AdminClient<_>| async move {
         admin
             .list_certificates(v1::ListCertificatesRequest {})
             .await
     };
-    let response = context.session.fleet.ask(list).await?;
-    let status = &context.seen.status;
+    let response = context.session.fleet.call(list).await?;
+    let status = &context.snapshot.status;
     let now = Timestamp::now().as_second();
     let not_after = |item: &v1::CertificateInfo| item.certificate.as_ref()?.not_after;
     let stored = response.certificates.into_iter().map(|item| (item, false));
@@ -53,14 +53,14 @@ pub(crate) async fn page(context: &View<'_>, parts: &mut Parts) -> Result<(Strin
     // Use the fleet's problems for the headline, so that it agrees with `hafleet status` and covers all nodes.
     let problems = status.problems.iter();
     let problems: Vec<_> = problems
-        .filter(|problem| problem.id.starts_with(ABOUT))
+        .filter(|problem| problem.id.starts_with(PROBLEM_ID_PREFIX))
         .map(|problem| problem.sentence.as_str())
         .collect();
     let headline = match (entries.len(), problems.as_slice()) {
         (0, []) => "No certificates".to_owned(),
         (count, []) => format!(
             "{}; none in use expires soon",
-            words::some(count, "certificate")
+            formatting::plural(count, "certificate")
         ),
         (_, problems) => problems.join(". "),
     };
@@ -70,21 +70,21 @@ pub(crate) async fn page(context: &View<'_>, parts: &mut Parts) -> Result<(Strin
                 @let certificate = item.certificate.clone().unwrap_or_default();
                 tr {
                     th scope="row" { (item.name) }
-                    td.less { (words::names(certificate.names.iter().map(String::as_str))) }
+                    td.less { (formatting::names(certificate.names.iter().map(String::as_str))) }
                     td {
                         @if !item.error.is_empty() { span.state.is-warn { "unreadable" } " " (item.error) }
-                        @match Left::of(item, now) {
-                            Some(Left::Nothing) => { span.state.is-bad { "expired" } }
-                            Some(Left::Short(remaining)) => { span.state.is-warn { "in " (words::span(remaining)) } }
-                            Some(Left::Long(remaining)) => { "in " (words::span(remaining)) }
+                        @match Expiry::new(item, now) {
+                            Some(Expiry::Expired) => { span.state.is-bad { "expired" } }
+                            Some(Expiry::ExpiringSoon(remaining)) => { span.state.is-warn { "in " (formatting::format_seconds(remaining)) } }
+                            Some(Expiry::Valid(remaining)) => { "in " (formatting::format_seconds(remaining)) }
                             None => {}
                         }
-                        " " (words::time(certificate.not_after.as_ref()))
+                        " " (formatting::time(certificate.not_after.as_ref()))
                     }
                     td.less {
                         @if *is_file { "HAProxy on " (status.node_id) span.quiet { ", from a local file" } }
                         @else if item.used_by.is_empty() { span.quiet { "unused" } }
-                        @else { (words::names(item.used_by.iter().map(String::as_str))) }
+                        @else { (formatting::names(item.used_by.iter().map(String::as_str))) }
                     }
                     td.minor { code { (certificate.sha256.chars().take(16).collect::<String>()) } }
                 }

@@ -3,15 +3,15 @@
 use hafleet_api::v1::{self, dns_node::Standing};
 use maud::{Markup, html};
 
-use crate::fleet::Refused;
-use crate::page::{Parts, View};
-use crate::words;
+use crate::client::RequestError;
+use crate::page::{LiveParts, PageContext};
+use crate::formatting;
 
-pub(crate) async fn page(context: &View<'_>, parts: &mut Parts) -> Result<(String, Markup), Refused> {
+pub(crate) async fn page(context: &PageContext<'_>, parts: &mut LiveParts) -> Result<(String, Markup), RequestError> {
     let list = |mut admin: v1::admin_client::AdminClient<_>| async move {
         admin.list_dns(v1::ListDnsRequest {}).await
     };
-    let response = context.session.fleet.ask(list).await?;
+    let response = context.session.fleet.call(list).await?;
     let held_back = response
         .names
         .iter()
@@ -19,8 +19,8 @@ pub(crate) async fn page(context: &View<'_>, parts: &mut Parts) -> Result<(Strin
         .count();
     let headline = match (response.names.len(), held_back) {
         (0, _) => "The fleet publishes no DNS records".to_owned(),
-        (total, 0) => format!("{} up to date", words::some_are(total, "name")),
-        (_, held_back) => format!("{} held back", words::some_are(held_back, "name")),
+        (total, 0) => format!("{} up to date", formatting::plural_with_verb(total, "name")),
+        (_, held_back) => format!("{} held back", formatting::plural_with_verb(held_back, "name")),
     };
     let unpublished = response
         .nodes
@@ -35,9 +35,9 @@ pub(crate) async fn page(context: &View<'_>, parts: &mut Parts) -> Result<(Strin
                 tr {
                     th scope="row" { (name.name) }
                     td.minor { (name.zone) }
-                    td.less { (words::names(values)) }
-                    td.less { (words::time(name.read_at.as_ref())) }
-                    td.less { (words::time(name.changed_at.as_ref())) }
+                    td.less { (formatting::names(values)) }
+                    td.less { (formatting::time(name.read_at.as_ref())) }
+                    td.less { (formatting::time(name.changed_at.as_ref())) }
                     td { @if name.held_back.is_empty() { "up to date" } @else { span.state.is-warn { "held back" } " " (name.held_back.join("; ")) } }
                 }
             }

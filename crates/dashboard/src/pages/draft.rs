@@ -1,12 +1,12 @@
 //! Validates and applies the text in the spec editor.
 
 use hafleet_api::v1;
-use hafleet_model::spec::Finding;
+use hafleet_model::spec::Diagnostic;
 
 use crate::Session;
-use crate::change::{of_spec, running, told};
+use crate::change::{spec_notice, canaries_run, format_warnings};
 use crate::fields::Fields;
-use crate::fleet::Refused;
+use crate::client::RequestError;
 use crate::notice::Notice;
 
 /// The text in the spec editor, with its plan or its errors.
@@ -14,15 +14,15 @@ use crate::notice::Notice;
 pub(super) struct Draft {
     pub(super) text: String,
     /// The revision on which the text is based. Applying fails if the spec has changed since.
-    pub(super) expect: String,
+    pub(super) base_revision: String,
     pub(super) comment: String,
     pub(super) plan: Option<v1::PlanSpecResponse>,
-    pub(super) findings: Vec<Finding>,
-    pub(super) refusal: String,
+    pub(super) diagnostics: Vec<Diagnostic>,
+    pub(super) error: String,
 }
 
 impl Draft {
-    pub(super) async fn of(fields: &Fields, session: &Session) -> Self {
+    pub(super) async fn from_form(fields: &Fields, session: &Session) -> Self {
         let text = fields.text("spec").replace("\r\n", "\n");
         let request = v1::PlanSpecRequest {
             spec: text.clone(),
@@ -33,39 +33,39 @@ impl Draft {
         };
         let draft = Self {
             text,
-            expect: fields.text("expect").to_owned(),
+            base_revision: fields.text("expect").to_owned(),
             comment: fields.text("comment").to_owned(),
             ..Self::default()
         };
-        match session.fleet.ask(plan).await {
+        match session.fleet.call(plan).await {
             Ok(plan) => Self {
                 plan: Some(plan),
                 ..draft
             },
-            Err(error) => draft.refused(error),
+            Err(error) => draft.with_error(error),
         }
     }
 
-    pub(super) fn refused(self, error: Refused) -> Self {
+    pub(super) fn with_error(self, error: RequestError) -> Self {
         Self {
-            refusal: match error.findings.is_empty() {
-                true => error.words,
+            error: match error.diagnostics.is_empty() {
+                true => error.message,
                 false => String::new(),
             },
-            findings: error.findings,
+            diagnostics: error.diagnostics,
             ..self
         }
     }
 
-    pub(super) fn is_wrong(&self) -> bool {
-        !self.findings.is_empty() || !self.refusal.is_empty()
+    pub(super) fn has_errors(&self) -> bool {
+        !self.diagnostics.is_empty() || !self.error.is_empty()
     }
 
     /// Applies the draft to all nodes, in waves if the spec configures a rollout.
-    pub(super) async fn apply(&self, session: &Session) -> Result<Notice, Refused> {
+    pub(super) async fn apply(&self, session: &Session) -> Result<Notice, RequestError> {
         let request = v1::ApplySpecRequest {
             spec: self.text.clone(),
-            expected_revision: self.expect.clone(),
+            expected_revision: self.base_revision.clone(),
             comment: self.comment.clone(),
             can_follow: true,
             ..Default::default()
@@ -73,24 +73,24 @@ impl Draft {
         let apply = |mut admin: v1::admin_client::AdminClient<_>| async move {
             admin.apply_spec(request).await
         };
-        Ok(of_spec(session.fleet.ask(apply).await?, "Applied."))
+        Ok(spec_notice(session.fleet.call(apply).await?, "Applied."))
     }
 
     /// Starts a canary on one node, which the leader selects.
-    pub(super) async fn try_out(&self, session: &Session) -> Result<Notice, Refused> {
+    pub(super) async fn start_canary(&self, session: &Session) -> Result<Notice, RequestError> {
         let request = v1::StartRolloutRequest {
             spec: self.text.clone(),
-            expected_revision: self.expect.clone(),
+            expected_revision: self.base_revision.clone(),
             comment: self.comment.clone(),
             ..Default::default()
         };
         let start = |mut admin: v1::admin_client::AdminClient<_>| async move {
             admin.start_rollout(request).await
         };
-        let started = session.fleet.ask(start).await?;
-        let canaries = running(&started.rollout.unwrap_or_default());
-        let warnings = told(&started.warnings);
+        let started = session.fleet.call(start).await?;
+        let canaries = canaries_run(&started.rollout.unwrap_or_default());
+        let warnings = format_warnings(&started.warnings);
         let message = format!("{canaries} the canary spec; the other nodes keep the current spec.{warnings}");
-        Ok(Notice::done(message))
+        Ok(Notice::success(message))
     }
 }

@@ -7,38 +7,38 @@ use hafleet_identity::Role;
 use maud::{Markup, html};
 use pbjson_types::Timestamp;
 
-use super::rollout::Tried;
-use super::{curves, drain_question};
-use crate::fields::encoded;
-use crate::fleet::{Activities, Refused, Seen};
-use crate::page::{Parts, View, dialogs, with_commands};
-use crate::words;
+use super::rollout::RolloutPanel;
+use super::{charts, drain_confirmation};
+use crate::fields::url_encode;
+use crate::client::{Activities, RequestError, Snapshot};
+use crate::page::{LiveParts, PageContext, dialogs, with_commands};
+use crate::formatting;
 
 /// Maximum number of problems shown in full.
-const IN_FULL: usize = 5;
+const MAX_DETAILED_PROBLEMS: usize = 5;
 /// Maximum number of recent changes shown.
-const EVENTS: u32 = 8;
+const MAX_EVENTS: u32 = 8;
 
-pub(crate) async fn page(context: &View<'_>, parts: &mut Parts) -> Result<(String, Markup), Refused> {
-    let recent = changes(context).await?;
-    let rollout = Tried::of(context).await;
-    let snapshot = context.seen;
+pub(crate) async fn page(context: &PageContext<'_>, parts: &mut LiveParts) -> Result<(String, Markup), RequestError> {
+    let recent = recent_changes(context).await?;
+    let rollout = RolloutPanel::load(context).await;
+    let snapshot = context.snapshot;
     let activity = context.session.fleet.activity(snapshot).await;
-    let may_drain = context.may(Role::Operator);
+    let may_drain = context.has_role(Role::Operator);
     let drain_dialogs = snapshot.status.nodes.iter().filter(|_| may_drain);
-    let drain_dialogs: Vec<_> = drain_dialogs.map(|node| drain_question(node, snapshot)).collect();
+    let drain_dialogs: Vec<_> = drain_dialogs.map(|node| drain_confirmation(node, snapshot)).collect();
     let body = html! {
         (parts.live("summary", summary(snapshot)))
-        (parts.live("rollout", rollout.panel()))
+        (parts.live("rollout", rollout.render()))
         div.columns.wide-left {
-            (parts.live("problems", problems(snapshot, context.may(Role::Admin))))
+            (parts.live("problems", problems(snapshot, context.has_role(Role::Admin))))
             section.panel aria-labelledby="events-title" {
                 header { h2 #events-title { "Recent changes" } " " a href="audit" { "View all" } }
                 (parts.live("events", events(&recent)))
             }
         }
-        (parts.live("addresses", addresses(&snapshot.status.addresses)))
-        (parts.live("curves", curves::curves(activity.values(), jiff::Timestamp::now().as_second())))
+        (parts.live("addresses", floating_ips(&snapshot.status.addresses)))
+        (parts.live("curves", charts::render(activity.values(), jiff::Timestamp::now().as_second())))
         section.panel aria-labelledby="nodes-title" {
             header { h2 #nodes-title { "Nodes" } }
             section.scroll tabindex="0" aria-label="Table of nodes" {
@@ -54,12 +54,12 @@ pub(crate) async fn page(context: &View<'_>, parts: &mut Parts) -> Result<(Strin
                 }
             }
         }
-        (dialogs(parts, drain_dialogs.iter().chain(&rollout.questions)))
+        (dialogs(parts, drain_dialogs.iter().chain(&rollout.confirmations)))
     };
     Ok(("Fleet".to_owned(), body))
 }
 
-fn summary(snapshot: &Seen) -> Markup {
+fn summary(snapshot: &Snapshot) -> Markup {
     let status = &snapshot.status;
     let count_level = |level: Level| {
         status
@@ -71,11 +71,11 @@ fn summary(snapshot: &Seen) -> Markup {
     let (critical, warnings) = (count_level(Level::Critical), count_level(Level::Warning));
     let headline = match (critical, warnings) {
         (0, 0) => "No problems".to_owned(),
-        (0, warnings) => format!("{}, no client impact", needing(warnings)),
-        (critical, 0) => format!("{} with client impact", words::some(critical, "problem")),
+        (0, warnings) => format!("{}, no client impact", warning_count(warnings)),
+        (critical, 0) => format!("{} with client impact", formatting::plural(critical, "problem")),
         (critical, warnings) => format!(
             "{} with client impact, {warnings} more without",
-            words::some(critical, "problem")
+            formatting::plural(critical, "problem")
         ),
     };
     let members = || status.nodes.iter().filter(|node| !node.removed);
@@ -115,14 +115,14 @@ fn summary(snapshot: &Seen) -> Markup {
     )
 }
 
-fn needing(number: usize) -> String {
+fn warning_count(number: usize) -> String {
     match number {
         1 => "1 warning".to_owned(),
         count => format!("{count} warnings"),
     }
 }
 
-fn problems(snapshot: &Seen, may_roll_back: bool) -> Markup {
+fn problems(snapshot: &Snapshot, may_roll_back: bool) -> Markup {
     let sorted = snapshot.status.problems.iter();
     let mut sorted: Vec<_> = sorted
         .filter(|problem| problem.level() >= Level::Warning)
@@ -130,29 +130,29 @@ fn problems(snapshot: &Seen, may_roll_back: bool) -> Markup {
     sorted.sort_by_key(|problem| std::cmp::Reverse(problem.level()));
     html! {
         ol.panel #problems aria-label="Problems" hidden[sorted.is_empty()] {
-            @for problem in sorted.iter().take(IN_FULL) {
+            @for problem in sorted.iter().take(MAX_DETAILED_PROBLEMS) {
                 @let is_bad = problem.level() == Level::Critical;
                 li.problem {
                     span.level.state.is-bad[is_bad].is-warn[!is_bad] { @if is_bad { "Critical" } @else { "Warning" } }
                     div {
                         h2 {
                             (problem.sentence)
-                            @if let Some(span) = words::ago(problem.since.as_ref()) { " " small { "for " (span) } }
+                            @if let Some(span) = formatting::elapsed(problem.since.as_ref()) { " " small { "for " (span) } }
                         }
                         p { (problem.cause) }
                     }
-                    div.steps { (step(problem, may_roll_back)) }
+                    div.steps { (next_step(problem, may_roll_back)) }
                 }
             }
-            @if let Some(more) = sorted.get(IN_FULL..).filter(|more| !more.is_empty()) {
-                li.more { (more.len()) " more: " (words::names(more.iter().map(|problem| problem.sentence.as_str()))) }
+            @if let Some(more) = sorted.get(MAX_DETAILED_PROBLEMS..).filter(|more| !more.is_empty()) {
+                li.more { (more.len()) " more: " (formatting::names(more.iter().map(|problem| problem.sentence.as_str()))) }
             }
         }
     }
 }
 
 /// Renders a problem's remedy as a link to the relevant page if there is one, or else as a command or text.
-fn step(problem: &v1::Problem, may_roll_back: bool) -> Markup {
+fn next_step(problem: &v1::Problem, may_roll_back: bool) -> Markup {
     let next = problem.next_step.as_str();
     let link = next.strip_prefix("hafleet ").and_then(|command| {
         // Agents of different versions use different spellings.
@@ -162,7 +162,7 @@ fn step(problem: &v1::Problem, may_roll_back: bool) -> Markup {
         };
         Some(match subcommand {
             "servers" => (
-                format!("backends?name={}", encoded(rest)),
+                format!("backends?name={}", url_encode(rest)),
                 format!("Show {rest}"),
             ),
             "rollback" => {
@@ -171,7 +171,7 @@ fn step(problem: &v1::Problem, may_roll_back: bool) -> Markup {
                     true => format!("Roll back to {revision}…"),
                     false => format!("Show changes since {revision}"),
                 };
-                (format!("spec?from={}", encoded(revision)), label)
+                (format!("spec?from={}", url_encode(revision)), label)
             }
             "spec" | "apply" => ("spec".to_owned(), "Show the spec".to_owned()),
             "source" | "sources" => ("sources".to_owned(), "Show sources".to_owned()),
@@ -188,18 +188,18 @@ fn step(problem: &v1::Problem, may_roll_back: bool) -> Markup {
 }
 
 /// Returns the times and descriptions of recent spec revisions and overrides, newest first.
-async fn changes(context: &View<'_>) -> Result<Vec<(Timestamp, String)>, Refused> {
-    let request = v1::ListSpecHistoryRequest { limit: EVENTS };
+async fn recent_changes(context: &PageContext<'_>) -> Result<Vec<(Timestamp, String)>, RequestError> {
+    let request = v1::ListSpecHistoryRequest { limit: MAX_EVENTS };
     let list = |mut admin: v1::admin_client::AdminClient<_>| async move {
         admin.list_spec_history(request).await
     };
-    let specs = context.session.fleet.ask(list).await?;
+    let specs = context.session.fleet.call(list).await?;
     let list = |mut admin: v1::admin_client::AdminClient<_>| async move {
         admin.list_overrides(v1::ListOverridesRequest {}).await
     };
-    let overrides = context.session.fleet.ask(list).await?;
+    let overrides = context.session.fleet.call(list).await?;
     let specs = specs.revisions.into_iter().filter_map(|info| {
-        let description = told(
+        let description = describe_change(
             &format!("Spec {}", info.revision),
             &info.author,
             &info.comment,
@@ -210,7 +210,7 @@ async fn changes(context: &View<'_>) -> Result<Vec<(Timestamp, String)>, Refused
         let provenance = item.provenance?;
         Some((
             provenance.since?,
-            told(
+            describe_change(
                 &format!("{} drained", item.node_id),
                 &provenance.author,
                 &provenance.comment,
@@ -226,15 +226,15 @@ async fn changes(context: &View<'_>) -> Result<Vec<(Timestamp, String)>, Refused
         };
         let provenance = item.provenance?;
         let subject = format!("{} in {} {state}", item.server, item.backend);
-        Some((provenance.since?, told(&subject, &provenance.author, &provenance.comment)))
+        Some((provenance.since?, describe_change(&subject, &provenance.author, &provenance.comment)))
     });
     let mut events: Vec<_> = specs.chain(nodes).chain(servers).collect();
     events.sort_by_key(|(at, _)| std::cmp::Reverse(at.seconds));
-    events.truncate(usize::try_from(EVENTS).unwrap_or_default());
+    events.truncate(usize::try_from(MAX_EVENTS).unwrap_or_default());
     Ok(events)
 }
 
-fn told(subject: &str, author: &str, comment: &str) -> String {
+fn describe_change(subject: &str, author: &str, comment: &str) -> String {
     match comment {
         "" => format!("{subject} by {author}"),
         comment => format!("{subject} by {author}: {comment}"),
@@ -244,13 +244,13 @@ fn told(subject: &str, author: &str, comment: &str) -> String {
 fn events(changes: &[(Timestamp, String)]) -> Markup {
     html! {
         ol.events #events {
-            @for (at, description) in changes { li { time { (words::time(Some(at))) } " " span { (description) } } }
+            @for (at, description) in changes { li { time { (formatting::time(Some(at))) } " " span { (description) } } }
         }
     }
 }
 
 /// Renders the floating IPs and the nodes that hold them.
-fn addresses(statuses: &[v1::AddressStatus]) -> Markup {
+fn floating_ips(statuses: &[v1::AddressStatus]) -> Markup {
     html! {
         section.panel #addresses hidden[statuses.is_empty()] {
             header { h2 { "Floating IPs" } }
@@ -258,7 +258,7 @@ fn addresses(statuses: &[v1::AddressStatus]) -> Markup {
                 @for status in statuses { li {
                     b { (status.address) } " "
                     @for holder in &status.holders {
-                        span { (holder.node_id) " since " time { (words::time(holder.since.as_ref())) } " " (holder.cause) " " }
+                        span { (holder.node_id) " since " time { (formatting::time(holder.since.as_ref())) } " " (holder.cause) " " }
                     }
                     @if status.holders.is_empty() { span.state.is-bad { "not held by any live node" } }
                 } }
@@ -267,9 +267,9 @@ fn addresses(statuses: &[v1::AddressStatus]) -> Markup {
     }
 }
 
-fn nodes(snapshot: &Seen, activity: &Activities, may_drain: bool) -> Markup {
+fn nodes(snapshot: &Snapshot, activity: &Activities, may_drain: bool) -> Markup {
     let now = jiff::Timestamp::now().as_second();
-    let latest = |id: &str| curves::latest(activity.get(id)?, now);
+    let latest = |id: &str| charts::latest(activity.get(id)?, now);
     let stats: BTreeMap<_, _> = snapshot
         .overview
         .nodes
@@ -298,18 +298,18 @@ fn nodes(snapshot: &Seen, activity: &Activities, may_drain: bool) -> Markup {
                     td.less { (node.haproxy.as_ref().map(|haproxy| haproxy.version.as_str()).unwrap_or_default()) }
                     @match stats.get(node.id.as_str()) {
                         Some(node_stats) => {
-                            td.num.less { (words::count(node_stats.traffic.sessions)) }
+                            td.num.less { (formatting::count(node_stats.traffic.sessions)) }
                             @let sample = latest(&node.id);
-                            td.num { @match sample { Some(sample) => { (words::figure(sample.requests)) small { "/s" } } None => "–" } }
-                            td.num { @match sample { Some(sample) => { (words::figure(sample.errors)) small { "/s" } } None => "–" } }
+                            td.num { @match sample { Some(sample) => { (formatting::decimal(sample.requests)) small { "/s" } } None => "–" } }
+                            td.num { @match sample { Some(sample) => { (formatting::decimal(sample.errors)) small { "/s" } } None => "–" } }
                         }
                         None => { td.num.less { "–" } td.num { "–" } td.num { "–" } }
                     }
                     td.num {
                         @if may_drain {
                             @if node.drained.is_some() {
-                                (super::undrain(node))
-                            } @else { (drain_question(node, snapshot).button()) }
+                                (super::undrain_button(node))
+                            } @else { (drain_confirmation(node, snapshot).button()) }
                         }
                     }
                 }
@@ -337,7 +337,7 @@ mod tests {
                 next_step: command.to_owned(),
                 ..v1::Problem::default()
             };
-            let markup = step(&problem, false).into_string();
+            let markup = next_step(&problem, false).into_string();
             assert!(markup.contains(expected), "{command}: {markup}");
         }
     }

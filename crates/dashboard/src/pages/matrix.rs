@@ -12,24 +12,24 @@ const MAX_ROWS: usize = 40;
 
 /// One server's state on one load balancer.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
-pub(super) enum State {
+pub(super) enum CellState {
     /// Down on at most half of the load balancers.
-    Odd,
+    Outlier,
     /// Down on most or all load balancers.
     Down,
     /// Changing between up and down, or not checked yet.
-    Going,
+    Transitioning,
     /// Drained or in maintenance.
-    Hand,
+    Overridden,
     Up,
     /// The load balancer does not have this server.
     Absent,
     /// The load balancer did not respond.
-    Away,
+    Unreachable,
 }
 
-impl State {
-    fn of(status: &str) -> Self {
+impl CellState {
+    fn from_status(status: &str) -> Self {
         match status {
             "UP" | "no check" => Self::Up,
             "DOWN" => Self::Down,
@@ -37,17 +37,17 @@ impl State {
                 || status.starts_with("UP")
                 || status.starts_with("DOWN ") =>
             {
-                Self::Going
+                Self::Transitioning
             }
-            _ => Self::Hand,
+            _ => Self::Overridden,
         }
     }
 }
 
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) struct Cell {
-    pub(super) state: State,
-    pub(super) word: String,
+    pub(super) state: CellState,
+    pub(super) status: String,
     pub(super) sessions: u64,
 }
 
@@ -60,15 +60,15 @@ pub(super) struct Row {
     pub(super) queue: u64,
     pub(super) weight: u64,
     /// The last health check result, preferably from a load balancer on which the server is not up.
-    pub(super) words: String,
+    pub(super) check_detail: String,
 }
 
 impl Row {
-    pub(super) fn is_odd(&self) -> bool {
-        self.cells.iter().any(|cell| cell.state == State::Odd)
+    pub(super) fn has_outlier(&self) -> bool {
+        self.cells.iter().any(|cell| cell.state == CellState::Outlier)
     }
 
-    fn is(&self, state: State) -> bool {
+    fn has_state(&self, state: CellState) -> bool {
         self.cells.iter().any(|cell| cell.state == state)
     }
 
@@ -77,22 +77,22 @@ impl Row {
         let up_count = self
             .cells
             .iter()
-            .filter(|cell| cell.state == State::Up)
+            .filter(|cell| cell.state == CellState::Up)
             .count();
         let reachable = self
             .cells
             .iter()
-            .filter(|cell| cell.state != State::Away)
+            .filter(|cell| cell.state != CellState::Unreachable)
             .count();
         up_count > 0 && up_count * 2 >= reachable
     }
 
     /// Returns the row's sort rank. The worst states have the lowest rank.
-    pub(super) fn group(&self) -> usize {
+    pub(super) fn rank(&self) -> usize {
         match () {
-            () if self.is_odd() || self.is(State::Going) => 0,
-            () if self.is(State::Down) => 1,
-            () if self.is(State::Hand) => 2,
+            () if self.has_outlier() || self.has_state(CellState::Transitioning) => 0,
+            () if self.has_state(CellState::Down) => 1,
+            () if self.has_state(CellState::Overridden) => 2,
             () => 3,
         }
     }
@@ -100,7 +100,7 @@ impl Row {
 
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub(super) struct Matrix {
-    pub(super) lbs: Vec<String>,
+    pub(super) node_ids: Vec<String>,
     pub(super) rows: Vec<Row>,
     pub(super) servers: usize,
     pub(super) is_folded: bool,
@@ -126,15 +126,15 @@ impl Matrix {
         let columns: Vec<_> = node_ids.iter().map(|node_id| (node_id, is_reachable(node_id))).collect();
         let rows = servers
             .iter()
-            .map(|(name, by_node)| row(name, by_node, &columns));
+            .map(|(name, by_node)| build_row(name, by_node, &columns));
         let mut rows: Vec<_> = rows.collect();
         let servers = rows.len();
         let is_folded = node_ids.len() > MAX_COLUMNS || servers > MAX_ROWS;
         if is_folded {
-            rows = folded(rows);
+            rows = fold_rows(rows);
         }
         Self {
-            lbs: node_ids,
+            node_ids,
             rows,
             servers,
             is_folded,
@@ -142,11 +142,11 @@ impl Matrix {
     }
 
     /// Returns the number of servers that are up on the load balancer in `column`.
-    pub(super) fn up_on(&self, column: usize) -> usize {
+    pub(super) fn up_count(&self, column: usize) -> usize {
         let is_up = |row: &&Row| {
             row.cells
                 .get(column)
-                .is_some_and(|cell| cell.state == State::Up)
+                .is_some_and(|cell| cell.state == CellState::Up)
         };
         self.rows
             .iter()
@@ -156,26 +156,26 @@ impl Matrix {
     }
 
     /// Returns the columns of the reachable load balancers.
-    pub(super) fn answering(&self) -> impl Iterator<Item = usize> {
+    pub(super) fn reachable_columns(&self) -> impl Iterator<Item = usize> {
         let first = self.rows.first();
-        (0..self.lbs.len()).filter(move |column| {
+        (0..self.node_ids.len()).filter(move |column| {
             first.is_some_and(|row| {
                 row.cells
                     .get(*column)
-                    .is_some_and(|cell| cell.state != State::Away)
+                    .is_some_and(|cell| cell.state != CellState::Unreachable)
             })
         })
     }
 
     /// Returns the column with the fewest servers up, or `None` if all have the same number.
-    pub(super) fn least(&self) -> Option<usize> {
-        let weakest = self.answering().min_by_key(|column| self.up_on(*column))?;
-        let max_up = self.answering().map(|column| self.up_on(column)).max()?;
-        (self.up_on(weakest) < max_up).then_some(weakest)
+    pub(super) fn weakest_column(&self) -> Option<usize> {
+        let weakest = self.reachable_columns().min_by_key(|column| self.up_count(*column))?;
+        let max_up = self.reachable_columns().map(|column| self.up_count(column)).max()?;
+        (self.up_count(weakest) < max_up).then_some(weakest)
     }
 }
 
-fn row(name: &str, by_node: &BTreeMap<&str, &ServerView>, columns: &[(&String, bool)]) -> Row {
+fn build_row(name: &str, by_node: &BTreeMap<&str, &ServerView>, columns: &[(&String, bool)]) -> Row {
     let down_count = by_node
         .values()
         .filter(|server| server.status == "DOWN")
@@ -184,22 +184,22 @@ fn row(name: &str, by_node: &BTreeMap<&str, &ServerView>, columns: &[(&String, b
     let is_outlier = down_count < by_node.len() && down_count * 2 <= by_node.len();
     let cells = columns.iter().map(|(node_id, is_reachable)| match by_node.get(node_id.as_str()) {
         Some(server) => Cell {
-            state: match State::of(&server.status) {
-                State::Down if is_outlier => State::Odd,
+            state: match CellState::from_status(&server.status) {
+                CellState::Down if is_outlier => CellState::Outlier,
                 state => state,
             },
-            word: server.status.clone(),
+            status: server.status.clone(),
             sessions: server.traffic.sessions,
         },
         None => Cell {
-            state: if *is_reachable { State::Absent } else { State::Away },
-            word: if *is_reachable { "–" } else { "?" }.to_owned(),
+            state: if *is_reachable { CellState::Absent } else { CellState::Unreachable },
+            status: if *is_reachable { "–" } else { "?" }.to_owned(),
             sessions: 0,
         },
     });
     let sum = |metric: fn(&ServerView) -> u64| by_node.values().map(|server| metric(server)).sum();
     let mut reports: Vec<_> = by_node.iter().collect();
-    reports.sort_by_key(|(node_id, server)| (State::of(&server.status) == State::Up, **node_id));
+    reports.sort_by_key(|(node_id, server)| (CellState::from_status(&server.status) == CellState::Up, **node_id));
     let detail = reports.first().map(|(node_id, server)| match down_count {
         _ if server.detail.is_empty() => String::new(),
         count if count > 0 && count < by_node.len() => format!("{node_id}: {}", server.detail),
@@ -211,16 +211,16 @@ fn row(name: &str, by_node: &BTreeMap<&str, &ServerView>, columns: &[(&String, b
         sessions: sum(|server| server.traffic.sessions),
         queue: sum(|server| server.traffic.queue),
         weight: by_node.values().next().map_or(0, |server| server.weight),
-        words: detail.unwrap_or_default(),
+        check_detail: detail.unwrap_or_default(),
     }
 }
 
 /// Merges rows that have the same state on every load balancer, and sorts the worst first.
-fn folded(rows: Vec<Row>) -> Vec<Row> {
-    let mut merged: BTreeMap<(usize, Vec<State>), Row> = BTreeMap::new();
+fn fold_rows(rows: Vec<Row>) -> Vec<Row> {
+    let mut merged: BTreeMap<(usize, Vec<CellState>), Row> = BTreeMap::new();
     for row in rows {
         let states = row.cells.iter().map(|cell| cell.state).collect();
-        match merged.entry((row.group(), states)) {
+        match merged.entry((row.rank(), states)) {
             std::collections::btree_map::Entry::Vacant(entry) => {
                 entry.insert(row);
             }
@@ -286,19 +286,19 @@ mod tests {
             .iter()
             .map(|row| row.cells.iter().map(|cell| cell.state).collect())
             .collect();
-        assert_eq!(states[0], [State::Up, State::Odd, State::Up, State::Away]);
+        assert_eq!(states[0], [CellState::Up, CellState::Outlier, CellState::Up, CellState::Unreachable]);
         assert_eq!(
             states[1],
-            [State::Down, State::Down, State::Down, State::Away]
+            [CellState::Down, CellState::Down, CellState::Down, CellState::Unreachable]
         );
         assert_eq!(
             states[2],
-            [State::Up, State::Hand, State::Going, State::Away]
+            [CellState::Up, CellState::Overridden, CellState::Transitioning, CellState::Unreachable]
         );
-        assert_eq!(matrix.rows[0].words, "lb1: Layer4 timeout");
-        assert_eq!(matrix.rows[1].words, "Layer4 timeout");
+        assert_eq!(matrix.rows[0].check_detail, "lb1: Layer4 timeout");
+        assert_eq!(matrix.rows[1].check_detail, "Layer4 timeout");
         assert_eq!(
-            (matrix.least(), matrix.up_on(0), matrix.up_on(1)),
+            (matrix.weakest_column(), matrix.up_count(0), matrix.up_count(1)),
             (Some(1), 2, 0)
         );
         assert!(matrix.rows[0].is_up() && !matrix.rows[1].is_up() && !matrix.is_folded);
@@ -313,6 +313,6 @@ mod tests {
         assert!(matrix.is_folded);
         let sizes: Vec<_> = matrix.rows.iter().map(|row| row.servers.len()).collect();
         assert_eq!(sizes, [1, 49]);
-        assert_eq!((matrix.servers, matrix.up_on(1)), (50, 49));
+        assert_eq!((matrix.servers, matrix.up_count(1)), (50, 49));
     }
 }

@@ -7,18 +7,18 @@ use hafleet_api::v1::{self, NodeStatus, node_status::Liveness};
 use hafleet_identity::Role;
 use maud::{Markup, html};
 
-use super::drain_question;
-use crate::page::{Parts, Question, View, dialogs};
-use crate::words;
+use super::drain_confirmation;
+use crate::page::{LiveParts, Confirmation, PageContext, dialogs};
+use crate::formatting;
 
-pub(crate) async fn page(context: &View<'_>, parts: &mut Parts) -> (String, Markup) {
-    let status = &context.seen.status;
+pub(crate) async fn page(context: &PageContext<'_>, parts: &mut LiveParts) -> (String, Markup) {
+    let status = &context.snapshot.status;
     let nodes = &status.nodes;
     let headline = member_summary(status);
-    let progress = departures(context).await;
+    let progress = drain_progress(context).await;
     let confirmations: Vec<_> = nodes
         .iter()
-        .flat_map(|node| questions(context, node))
+        .flat_map(|node| node_confirmations(context, node))
         .collect();
     let rows = html! {
         tbody #members {
@@ -36,11 +36,11 @@ pub(crate) async fn page(context: &View<'_>, parts: &mut Parts) -> (String, Mark
                     td.less { (node.zone) }
                     td.minor { (node.version) }
                     td.minor { @match &node.certificate {
-                        Some(certificate) => { "expires " (words::time(certificate.not_after.as_ref())) }
+                        Some(certificate) => { "expires " (formatting::time(certificate.not_after.as_ref())) }
                         None => "?",
                     } }
                     td.num {
-                        @if node.drained.is_some() && context.may(Role::Operator) { (super::undrain(node)) " " }
+                        @if node.drained.is_some() && context.has_role(Role::Operator) { (super::undrain_button(node)) " " }
                         @for (_, confirmation) in confirmations.iter().filter(|(id, _)| *id == node.id) { (confirmation.button()) " " }
                     }
                 }
@@ -80,16 +80,16 @@ fn is_live(node: &NodeStatus) -> bool {
 }
 
 /// Returns the actions that the user may take on `node`, each paired with the node's ID.
-fn questions<'a>(context: &View<'_>, node: &'a NodeStatus) -> Vec<(&'a str, Question)> {
-    let (id, may_operate) = (node.id.as_str(), context.may(Role::Operator));
+fn node_confirmations<'a>(context: &PageContext<'_>, node: &'a NodeStatus) -> Vec<(&'a str, Confirmation)> {
+    let (id, may_operate) = (node.id.as_str(), context.has_role(Role::Operator));
     let mut confirmations = Vec::new();
     if is_live(node) && may_operate && !node.witness && node.drained.is_none() {
-        confirmations.push(drain_question(node, context.seen));
+        confirmations.push(drain_confirmation(node, context.snapshot));
     }
     if is_live(node) && may_operate {
-        confirmations.push(Question {
+        confirmations.push(Confirmation {
             id: format!("leave-{id}"),
-            word: format!("Decommission {id}"),
+            label: format!("Decommission {id}"),
             action: "leave-fleet",
             fields: vec![("node", id.to_owned())],
             effect: html! {
@@ -97,18 +97,18 @@ fn questions<'a>(context: &View<'_>, node: &'a NodeStatus) -> Vec<(&'a str, Ques
                  its current configuration."
                 @if node.drained.is_none() && !node.witness { " " b { "The node is not drained: " } "clients may still find it in DNS." }
             },
-            lasts: false,
+            has_duration: false,
         });
     }
-    if !is_live(node) && context.may(Role::Admin) {
-        confirmations.push(Question {
+    if !is_live(node) && context.has_role(Role::Admin) {
+        confirmations.push(Confirmation {
             id: format!("forget-{id}"),
-            word: format!("Remove {id}"),
+            label: format!("Remove {id}"),
             action: "forget-node",
             fields: vec![("node", id.to_owned())],
             effect: html! { "The node no longer counts toward the quorum. Do this only if the machine is \
                  permanently gone. If its agent returns, it joins as a new member." },
-            lasts: false,
+            has_duration: false,
         });
     }
     confirmations
@@ -118,8 +118,8 @@ fn questions<'a>(context: &View<'_>, node: &'a NodeStatus) -> Vec<(&'a str, Ques
 }
 
 /// Returns a description of each drained node's progress, keyed by node ID.
-async fn departures<'a>(context: &View<'a>) -> BTreeMap<&'a str, String> {
-    let nodes = context.seen.status.nodes.iter();
+async fn drain_progress<'a>(context: &PageContext<'a>) -> BTreeMap<&'a str, String> {
+    let nodes = context.snapshot.status.nodes.iter();
     let drained = nodes.filter(|node| node.drained.is_some() && is_live(node));
     let requests = drained.map(|node| async move {
         let node_id = node.id.clone();
@@ -128,7 +128,7 @@ async fn departures<'a>(context: &View<'a>) -> BTreeMap<&'a str, String> {
             let mut watch = admin.watch_departure(request).await?.into_inner();
             Ok(tonic::Response::new(watch.message().await?))
         };
-        let departure = context.session.fleet.ask(watch).await.ok()??;
+        let departure = context.session.fleet.call(watch).await.ok()??;
         Some((node.id.as_str(), departure.words))
     });
     join_all(requests).await.into_iter().flatten().collect()

@@ -4,10 +4,10 @@ pub(crate) mod audit;
 pub(crate) mod backends;
 pub(crate) mod blocks;
 pub(crate) mod certificates;
-mod curves;
+mod charts;
 pub(crate) mod dns;
 mod draft;
-mod earlier;
+mod compare;
 pub(crate) mod fleet;
 mod matrix;
 pub(crate) mod members;
@@ -19,10 +19,10 @@ pub(crate) mod spec;
 use hafleet_api::v1;
 use maud::{Markup, html};
 
-use crate::change::since;
-use crate::fleet::Seen;
-use crate::page::Question;
-use crate::words;
+use crate::change::override_version;
+use crate::client::Snapshot;
+use crate::page::Confirmation;
+use crate::formatting;
 
 /// Renders a page's status headline, followed by the non-empty `facts`.
 fn title(headline: &str, facts: &[Markup]) -> Markup {
@@ -55,17 +55,17 @@ fn table(name: &str, columns: &[(&str, &str)], rows: &Markup) -> Markup {
 }
 
 /// Returns the confirmation dialog for draining `node`.
-fn drain_question(node: &v1::NodeStatus, snapshot: &Seen) -> Question {
+fn drain_confirmation(node: &v1::NodeStatus, snapshot: &Snapshot) -> Confirmation {
     let stats = snapshot.overview.nodes.iter().find(|stats| stats.id == node.id);
     let connections = stats.map(|stats| {
         format!(
             " It currently has {} connections.",
-            words::count(stats.traffic.sessions)
+            formatting::count(stats.traffic.sessions)
         )
     });
-    Question {
+    Confirmation {
         id: format!("drain-{}", node.id),
-        word: format!("Drain {}", node.id),
+        label: format!("Drain {}", node.id),
         action: "drain-node",
         fields: vec![("node", node.id.clone())],
         effect: html! {
@@ -73,16 +73,16 @@ fn drain_question(node: &v1::NodeStatus, snapshot: &Seen) -> Question {
              drain. Its HAProxy keeps serving."
             (connections.unwrap_or_default())
         },
-        lasts: true,
+        has_duration: true,
     }
 }
 
 /// Renders the button that undrains `node`, provided that the drain has not changed since.
-fn undrain(node: &v1::NodeStatus) -> Markup {
+fn undrain_button(node: &v1::NodeStatus) -> Markup {
     html! {
         form method="post" action="do/undrain-node" {
             input type="hidden" name="node" value=(node.id);
-            input type="hidden" name="since" value=(since(node.drained.as_ref()));
+            input type="hidden" name="since" value=(override_version(node.drained.as_ref()));
             button.plain { "Undrain" }
         }
     }

@@ -7,29 +7,29 @@ use hafleet_identity::Role;
 use maud::{Markup, html};
 use tokio::time::timeout;
 
-use crate::change::running;
-use crate::page::{Question, View};
-use crate::words;
+use crate::change::canaries_run;
+use crate::page::{Confirmation, PageContext};
+use crate::formatting;
 
 /// How long the page waits for the leader's traffic analysis.
-const PATIENCE: Duration = Duration::from_secs(1);
+const ANALYSIS_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// The current rollout, and the confirmation dialogs for the actions that the user may take.
-pub(super) struct Tried {
-    answer: v1::GetRolloutResponse,
-    pub(super) questions: Vec<Question>,
+pub(super) struct RolloutPanel {
+    response: v1::GetRolloutResponse,
+    pub(super) confirmations: Vec<Confirmation>,
 }
 
-impl Tried {
-    pub(super) async fn of(context: &View<'_>) -> Self {
+impl RolloutPanel {
+    pub(super) async fn load(context: &PageContext<'_>) -> Self {
         let fallback = v1::GetRolloutResponse {
-            rollout: context.seen.status.rollout.clone(),
+            rollout: context.snapshot.status.rollout.clone(),
             ..Default::default()
         };
         if fallback.rollout.is_none() {
             return Self {
-                answer: fallback,
-                questions: Vec::new(),
+                response: fallback,
+                confirmations: Vec::new(),
             };
         }
         let request = v1::GetRolloutRequest {
@@ -40,51 +40,51 @@ impl Tried {
             admin.get_rollout(request).await
         };
         // Only the leader analyses traffic, and there may be no leader.
-        let result = timeout(PATIENCE, context.session.fleet.ask(get)).await;
+        let result = timeout(ANALYSIS_TIMEOUT, context.session.fleet.call(get)).await;
         let response = result.ok().and_then(Result::ok).unwrap_or(fallback);
         let confirmations = match &response.rollout {
-            Some(rollout) => questions(rollout, context),
+            Some(rollout) => allowed_actions(rollout, context),
             None => Vec::new(),
         };
-        Self { answer: response, questions: confirmations }
+        Self { response, confirmations }
     }
 
     /// Renders the canaries' and the baseline's metrics side by side. The panel is hidden if there is no rollout.
-    pub(super) fn panel(&self) -> Markup {
-        let rollout = self.answer.rollout.clone().unwrap_or_default();
+    pub(super) fn render(&self) -> Markup {
+        let rollout = self.response.rollout.clone().unwrap_or_default();
         let provenance = rollout.provenance.clone().unwrap_or_default();
-        let comparison = self.answer.comparison.clone().unwrap_or_default();
-        let canaries = names(&rollout);
+        let comparison = self.response.comparison.clone().unwrap_or_default();
+        let canaries = canary_names(&rollout);
         html! {
-            section.panel #rollout aria-labelledby="rollout-title" hidden[self.answer.rollout.is_none()] {
+            section.panel #rollout aria-labelledby="rollout-title" hidden[self.response.rollout.is_none()] {
                 header {
-                    h2 #rollout-title { (running(&rollout)) " a canary spec" }
+                    h2 #rollout-title { (canaries_run(&rollout)) " a canary spec" }
                     span.quiet {
                         "by " (provenance.author) @if !provenance.comment.is_empty() { ": " (provenance.comment) }
-                        ", until " (words::time(provenance.until.as_ref()))
+                        ", until " (formatting::time(provenance.until.as_ref()))
                     }
-                    span.steps { @for confirmation in &self.questions { (confirmation.button()) } }
+                    span.steps { @for confirmation in &self.confirmations { (confirmation.button()) } }
                 }
                 table {
                     thead { tr {
                         th scope="col" { "Metric" } th.num scope="col" { (canaries) } th.num scope="col" { "Baseline" }
                     } }
-                    tbody { @for (name, canary, baseline) in rows(&comparison) {
+                    tbody { @for (name, canary, baseline) in metric_rows(&comparison) {
                         tr { th scope="row" { (name) } td.num { (canary) } td.num { (baseline) } }
                     } }
                 }
-                p { (verdict(&rollout, &comparison, self.answer.analysis.as_ref())) " " (waves(&rollout)) }
+                p { (verdict(&rollout, &comparison, self.response.analysis.as_ref())) " " (wave_progress(&rollout)) }
             }
         }
     }
 }
 
-fn names(rollout: &v1::Rollout) -> String {
-    words::names(rollout.nodes.iter().map(|node| node.node_id.as_str()))
+fn canary_names(rollout: &v1::Rollout) -> String {
+    formatting::names(rollout.nodes.iter().map(|node| node.node_id.as_str()))
 }
 
 /// Returns the actions that apply to `rollout` and that the user's role permits.
-fn questions(rollout: &v1::Rollout, context: &View<'_>) -> Vec<Question> {
+fn allowed_actions(rollout: &v1::Rollout, context: &PageContext<'_>) -> Vec<Confirmation> {
     let has_waves = !rollout.waves.is_empty();
     let actions = [
         (
@@ -125,20 +125,20 @@ fn questions(rollout: &v1::Rollout, context: &View<'_>) -> Vec<Question> {
     ];
     let allowed = actions
         .into_iter()
-        .filter(|(applies, role, ..)| *applies && context.may(*role));
-    let confirmations = allowed.map(|(_, _, action, label, effect)| Question {
+        .filter(|(applies, role, ..)| *applies && context.has_role(*role));
+    let confirmations = allowed.map(|(_, _, action, label, effect)| Confirmation {
         id: format!("rollout-{action}"),
-        word: label.to_owned(),
+        label: label.to_owned(),
         action: "rollout",
         fields: vec![("do", action.to_owned()), ("digest", rollout.digest.clone())],
         effect: html! { (effect) },
-        lasts: false,
+        has_duration: false,
     });
     confirmations.collect()
 }
 
 /// Describes the current wave. Empty for a manual canary, which has no waves.
-fn waves(rollout: &v1::Rollout) -> String {
+fn wave_progress(rollout: &v1::Rollout) -> String {
     let total = rollout.waves.len();
     if total == 0 {
         return String::new();
@@ -146,18 +146,18 @@ fn waves(rollout: &v1::Rollout) -> String {
     let waves = rollout.waves.join(", ");
     let next = match (rollout.waits.as_str(), &rollout.next) {
         ("", None) => String::new(),
-        ("", next) => format!(" The next wave starts at {}.", words::time(next.as_ref())),
+        ("", next) => format!(" The next wave starts at {}.", formatting::time(next.as_ref())),
         (reason, _) => format!(" Waiting: {reason}."),
     };
     format!("Wave {} of {total} ({waves}).{next}", rollout.wave)
 }
 
-fn rows(comparison: &v1::RolloutComparison) -> [(&'static str, String, String); 4] {
+fn metric_rows(comparison: &v1::RolloutComparison) -> [(&'static str, String, String); 4] {
     let groups = [comparison.nodes, comparison.others].map(Option::unwrap_or_default);
     let row = |name, metric: fn(&RolloutTraffic) -> (u64, u64)| {
         let [canary, baseline] = groups.each_ref().map(|group| match metric(group) {
-            (count, 0) => words::count(count),
-            (count, total) => format!("{} ({})", words::count(count), percent(count, total)),
+            (count, 0) => formatting::count(count),
+            (count, total) => format!("{} ({})", formatting::count(count), percent(count, total)),
         });
         (name, canary, baseline)
     };
@@ -192,7 +192,7 @@ fn verdict(
         return format!("{} rejected the spec: {}", node.node_id, node.error);
     }
     let elapsed = comparison.lasted.as_ref();
-    let elapsed = words::span(elapsed.map_or(0, |elapsed| elapsed.seconds.unsigned_abs()));
+    let elapsed = formatting::format_seconds(elapsed.map_or(0, |elapsed| elapsed.seconds.unsigned_abs()));
     if !comparison.suspicion.is_empty() {
         let alarm = &comparison.suspicion;
         return format!("Rolled back until a retry confirms this alarm: {alarm}.");

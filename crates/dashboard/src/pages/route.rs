@@ -1,13 +1,13 @@
 //! The panel on the Spec page that traces a request through the fleet's spec.
 
 use hafleet_api::v1;
-use hafleet_model::spec::Finding;
+use hafleet_model::spec::Diagnostic;
 use maud::{Markup, html};
 
-use crate::page::View;
+use crate::page::PageContext;
 
 /// Renders the URL form, and the traced route if the query has a `url`.
-pub(super) async fn asked(context: &View<'_>) -> Markup {
+pub(super) async fn panel(context: &PageContext<'_>) -> Markup {
     let url = context.query.text("url");
     let request = v1::GetRouteRequest {
         url: url.to_owned(),
@@ -17,7 +17,7 @@ pub(super) async fn asked(context: &View<'_>) -> Markup {
         |mut admin: v1::admin_client::AdminClient<_>| async move { admin.get_route(request).await };
     let route = match url {
         "" => None,
-        _ => Some(context.session.fleet.ask(get).await),
+        _ => Some(context.session.fleet.call(get).await),
     };
     html! {
         section.panel #route aria-labelledby="route-title" {
@@ -27,19 +27,19 @@ pub(super) async fn asked(context: &View<'_>) -> Markup {
             }
             @match route {
                 None => {}
-                Some(Ok(route)) => (answer(&route)),
+                Some(Ok(route)) => (render_route(&route)),
                 Some(Err(error)) => {
-                    @if error.findings.is_empty() { p { (error.words) } }
-                    @for diagnostic in &error.findings { p { (diagnostic.message) } }
+                    @if error.diagnostics.is_empty() { p { (error.message) } }
+                    @for diagnostic in &error.diagnostics { p { (diagnostic.message) } }
                 }
             }
         }
     }
 }
 
-fn answer(route: &v1::GetRouteResponse) -> Markup {
+fn render_route(route: &v1::GetRouteResponse) -> Markup {
     let render_rule = |rule: &v1::Finding| {
-        let rule = Finding::from(rule.clone());
+        let rule = Diagnostic::from(rule.clone());
         html! {
             li {
                 @if let Some(line) = rule.line { "Line " (line) ": " } (rule.path)

@@ -4,15 +4,15 @@ use hafleet_api::v1;
 use hafleet_identity::Role;
 use maud::{Markup, html};
 
-use crate::fleet::Refused;
-use crate::page::{Parts, Question, View, dialogs};
-use crate::words;
+use crate::client::RequestError;
+use crate::page::{LiveParts, Confirmation, PageContext, dialogs};
+use crate::formatting;
 
-pub(crate) async fn page(context: &View<'_>, parts: &mut Parts) -> Result<(String, Markup), Refused> {
+pub(crate) async fn page(context: &PageContext<'_>, parts: &mut LiveParts) -> Result<(String, Markup), RequestError> {
     let list = |mut admin: v1::admin_client::AdminClient<_>| async move {
         admin.list_sources(v1::ListSourcesRequest {}).await
     };
-    let response = context.session.fleet.ask(list).await?;
+    let response = context.session.fleet.call(list).await?;
     let failing = response
         .sources
         .iter()
@@ -25,26 +25,26 @@ pub(crate) async fn page(context: &View<'_>, parts: &mut Parts) -> Result<(Strin
     let held: Vec<_> = held.collect();
     let headline = match (response.sources.len(), failing, held.len()) {
         (0, ..) => "No discovery sources: all servers are listed in the spec".to_owned(),
-        (total, 0, 0) => format!("{} up to date", words::some_are(total, "source")),
+        (total, 0, 0) => format!("{} up to date", formatting::plural_with_verb(total, "source")),
         (_, failing, held) => format!(
             "Failing sources: {failing}; {} held back",
-            words::some_are(held, "backend")
+            formatting::plural_with_verb(held, "backend")
         ),
     };
-    let may_confirm = context.may(Role::Operator);
+    let may_confirm = context.has_role(Role::Operator);
     let confirmations: Vec<_> = held
         .iter()
         .filter(|_| may_confirm)
-        .map(|(backend, held)| Question {
+        .map(|(backend, held)| Confirmation {
             id: format!("confirm-{}", backend.backend),
-            word: format!("Remove {} from {}", words::some(held.going.len(), "server"), backend.backend),
+            label: format!("Remove {} from {}", formatting::plural(held.going.len(), "server"), backend.backend),
             action: "confirm",
             fields: vec![
                 ("backend", backend.backend.clone()),
                 ("going", held.going.join(",")),
             ],
-            effect: html! { (words::names(held.going.iter().map(String::as_str))) " will be removed. " (held.reason) },
-            lasts: false,
+            effect: html! { (formatting::names(held.going.iter().map(String::as_str))) " will be removed. " (held.reason) },
+            has_duration: false,
         })
         .collect();
     let rows = html! {
@@ -60,9 +60,9 @@ pub(crate) async fn page(context: &View<'_>, parts: &mut Parts) -> Result<(Strin
             @for source in &response.sources {
                 tr {
                     th scope="row" { (source.query) }
-                    td.less { (words::names(source.backends.iter().map(String::as_str))) }
+                    td.less { (formatting::names(source.backends.iter().map(String::as_str))) }
                     td.num { (source.found) }
-                    td.less { (words::ago(source.answered_at.as_ref()).map(|span| format!("{span} ago")).unwrap_or_default()) }
+                    td.less { (formatting::elapsed(source.answered_at.as_ref()).map(|span| format!("{span} ago")).unwrap_or_default()) }
                     td { @if source.error.is_empty() { "up to date" } @else { span.state.is-warn { "failing" } " " (source.error) } }
                     td {}
                 }

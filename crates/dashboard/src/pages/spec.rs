@@ -9,82 +9,82 @@ use axum::extract::Extension;
 use axum::response::{Html, IntoResponse, Redirect, Response};
 use hafleet_api::v1;
 use hafleet_identity::Role;
-use hafleet_model::spec::Finding;
+use hafleet_model::spec::Diagnostic;
 use http::StatusCode;
 use maud::{Markup, html};
 
 use super::draft::Draft;
-use super::{earlier, route};
+use super::{compare, route};
 use crate::Session;
-use crate::fields::{Fields, encoded};
-use crate::fits;
-use crate::fleet::Refused;
+use crate::fields::{Fields, url_encode};
+use crate::completion;
+use crate::client::RequestError;
 use crate::notice::Notice;
-use crate::page::{Parts, Tab, View, frame};
-use crate::visit::Visit;
-use crate::words;
+use crate::page::{LiveParts, Tab, PageContext, layout};
+use crate::browser_session::BrowserSession;
+use crate::formatting;
 
 /// Maximum number of revisions listed.
-const HISTORY: u32 = 30;
+const MAX_REVISIONS: u32 = 30;
 /// Blank editor rows below the text, for browsers in which no script resizes the editor.
-const FREE: usize = 8;
+const SPARE_ROWS: usize = 8;
 
-pub(crate) async fn page(context: &View<'_>, parts: &mut Parts) -> Result<(String, Markup), Refused> {
+pub(crate) async fn page(context: &PageContext<'_>, parts: &mut LiveParts) -> Result<(String, Markup), RequestError> {
     let get = |mut admin: v1::admin_client::AdminClient<_>| async move {
         admin.get_spec(v1::GetSpecRequest::default()).await
     };
-    let has_spec = context.seen.status.spec.is_some();
+    let has_spec = context.snapshot.status.spec.is_some();
     let latest = match has_spec {
-        true => context.session.fleet.ask(get).await?,
+        true => context.session.fleet.call(get).await?,
         false => v1::GetSpecResponse::default(),
     };
     let draft = Draft {
         text: latest.spec,
-        expect: latest.revision.unwrap_or_default().revision,
+        base_revision: latest.revision.unwrap_or_default().revision,
         ..Draft::default()
     };
-    whole(context, parts, &draft).await
+    render(context, parts, &draft).await
 }
 
-async fn whole(
-    context: &View<'_>,
-    parts: &mut Parts,
+async fn render(
+    context: &PageContext<'_>,
+    parts: &mut LiveParts,
     draft: &Draft,
-) -> Result<(String, Markup), Refused> {
-    let request = v1::ListSpecHistoryRequest { limit: HISTORY };
+) -> Result<(String, Markup), RequestError> {
+    let request = v1::ListSpecHistoryRequest { limit: MAX_REVISIONS };
     let list = |mut admin: v1::admin_client::AdminClient<_>| async move {
         admin.list_spec_history(request).await
     };
-    let history = context.session.fleet.ask(list).await?;
-    let may_write = context.may(Role::Admin);
-    let latest = context.seen.status.spec.clone().unwrap_or_default();
-    let comparison = earlier::compared(context, parts, &latest).await?;
-    let route = route::asked(context).await;
+    let history = context.session.fleet.call(list).await?;
+    let may_write = context.has_role(Role::Admin);
+    let latest = context.snapshot.status.spec.clone().unwrap_or_default();
+    let comparison = compare::panel(context, parts, &latest).await?;
+    let route = route::panel(context).await;
     let title = match latest.revision.as_str() {
         "" => "The fleet has no spec yet".to_owned(),
         revision => format!("Spec {revision}"),
     };
-    let byline = html! { @if !latest.author.is_empty() { "by " b { (latest.author) } " at " (words::time(latest.written_at.as_ref())) @if !latest.comment.is_empty() { ": " (latest.comment) } } };
+    let byline = html! { @if !latest.author.is_empty() { "by " b { (latest.author) } " at " (formatting::time(latest.written_at.as_ref())) @if !latest.comment.is_empty() { ": " (latest.comment) } } };
     let rollback =
-        html! { @if may_write && !latest.parent.is_empty() { (roll_back(&latest.parent)) } };
+        html! { @if may_write && !latest.parent.is_empty() { (rollback_link(&latest.parent)) } };
     let body = html! {
         (parts.live("summary", super::title(&title, &[byline, rollback])))
         @if let Some(comparison) = comparison { (comparison) }
         form.columns.halves method="post" action="spec" {
             section.panel aria-labelledby="text-title" {
                 header { h2 #text-title { "Editor" } " " @if may_write { button name="do" value="check" { "Check" } } }
-                (findings(draft))
+                (error_list(draft))
                 div.editor { div {
-                    (lines(draft))
-                    textarea name="spec" rows=(draft.text.lines().count() + FREE) cols=(columns(&draft.text)) spellcheck="false" autocapitalize="off"
+                    (line_overlay(draft))
+                    textarea name="spec" rows=(draft.text.lines().count() + SPARE_ROWS) cols=(columns(&draft.text)) spellcheck="false" autocapitalize="off"
                         aria-label="Spec editor" aria-describedby="findings" readonly[!may_write] { "\n" (draft.text) }
                 } }
             }
             div.stack {
-                @if may_write { (fits::none()) }
-                (difference(draft))
-                (plan(draft))
-                @if may_write { (apply(draft)) }
+                @if may_write { (completion::empty_panel()) }
+                (diff_panel(draft))
+                (plan_panel(draft))
+                @if may_write { (apply_panel(draft)) }
             }
         }
         @if !latest.revision.is_empty() { (route) }
@@ -105,8 +105,8 @@ async fn whole(
 }
 
 /// Renders a link to the rollback confirmation for `revision`, which shows the diff.
-fn roll_back(revision: &str) -> Markup {
-    html! { a.button href={ "spec?from=" (encoded(revision)) } { "Roll back to " (revision) "…" } }
+fn rollback_link(revision: &str) -> Markup {
+    html! { a.button href={ "spec?from=" (url_encode(revision)) } { "Roll back to " (revision) "…" } }
 }
 
 fn revisions(history: &v1::ListSpecHistoryResponse, latest: &str, may_write: bool) -> Markup {
@@ -114,12 +114,12 @@ fn revisions(history: &v1::ListSpecHistoryResponse, latest: &str, may_write: boo
         tbody #revisions {
             @for info in &history.revisions {
                 tr {
-                    th scope="row" { a href={ "spec?from=" (encoded(&info.revision)) } { (info.revision) } }
-                    td { (words::time(info.written_at.as_ref())) }
+                    th scope="row" { a href={ "spec?from=" (url_encode(&info.revision)) } { (info.revision) } }
+                    td { (formatting::time(info.written_at.as_ref())) }
                     td.less { (info.author) }
                     td { (info.comment) }
                     td.num {
-                        @if info.revision == latest { span.quiet { "current" } } @else if may_write { (roll_back(&info.revision)) }
+                        @if info.revision == latest { span.quiet { "current" } } @else if may_write { (rollback_link(&info.revision)) }
                     }
                 }
             }
@@ -127,12 +127,12 @@ fn revisions(history: &v1::ListSpecHistoryResponse, latest: &str, may_write: boo
     }
 }
 
-fn findings(draft: &Draft) -> Markup {
+fn error_list(draft: &Draft) -> Markup {
     html! {
-        div.notice.is-bad #findings role="alert" hidden[!draft.is_wrong()] {
+        div.notice.is-bad #findings role="alert" hidden[!draft.has_errors()] {
             div {
-                @if !draft.refusal.is_empty() { p { (draft.refusal) } }
-                @for diagnostic in &draft.findings {
+                @if !draft.error.is_empty() { p { (draft.error) } }
+                @for diagnostic in &draft.diagnostics {
                     p { b { @match diagnostic.line { Some(line) => { "Line " (line) } None => (diagnostic.path) } ": " } (diagnostic.message) }
                 }
             }
@@ -153,9 +153,9 @@ fn columns(text: &str) -> usize {
 }
 
 /// Renders the layer behind the text area, which has one element per line for line numbers and inline errors.
-fn lines(draft: &Draft) -> Markup {
-    let by_line: BTreeMap<u64, &Finding> = draft
-        .findings
+fn line_overlay(draft: &Draft) -> Markup {
+    let by_line: BTreeMap<u64, &Diagnostic> = draft
+        .diagnostics
         .iter()
         .filter_map(|diagnostic| Some((diagnostic.line?, diagnostic)))
         .collect();
@@ -171,20 +171,20 @@ fn lines(draft: &Draft) -> Markup {
     }
 }
 
-fn difference(draft: &Draft) -> Markup {
+fn diff_panel(draft: &Draft) -> Markup {
     let (base, diff) = match &draft.plan {
         Some(plan) => (&plan.base_revision, plan.diff.as_str()),
-        None => (&draft.expect, ""),
+        None => (&draft.base_revision, ""),
     };
     html! {
         section.panel #difference aria-labelledby="diff-title" {
             header { h2 #diff-title { "Changes from " (base) } }
-            @if diff.is_empty() { p.quiet { "No changes." } } @else { (marked(diff)) }
+            @if diff.is_empty() { p.quiet { "No changes." } } @else { (highlight_diff(diff)) }
         }
     }
 }
 
-pub(super) fn marked(diff: &str) -> Markup {
+pub(super) fn highlight_diff(diff: &str) -> Markup {
     html! {
         pre.diff tabindex="0" role="region" aria-label="Diff" {
             @for line in diff.lines() {
@@ -199,7 +199,7 @@ pub(super) fn marked(diff: &str) -> Markup {
 }
 
 /// Renders each node's plan. Nodes with identical plans share a row.
-fn plan(draft: &Draft) -> Markup {
+fn plan_panel(draft: &Draft) -> Markup {
     let mut groups: Vec<(&v1::NodePlan, Vec<&str>)> = Vec::new();
     for node in draft.plan.iter().flat_map(|plan| &plan.nodes) {
         let has_same_plan = |group: &&mut (&v1::NodePlan, Vec<&str>)| {
@@ -225,7 +225,7 @@ fn plan(draft: &Draft) -> Markup {
                     tbody {
                         @for (plan, nodes) in &groups {
                             tr {
-                                th scope="row" { (words::names(nodes.iter().copied())) }
+                                th scope="row" { (formatting::names(nodes.iter().copied())) }
                                 td { @match (plan.error.is_empty(), plan.change.as_str()) {
                                     (false, _) => span.state.is-bad { "rejected" },
                                     (true, "reload") => span.state.is-warn { "reload" },
@@ -234,7 +234,7 @@ fn plan(draft: &Draft) -> Markup {
                                 td {
                                     (plan.reason) (plan.error)
                                     @if !plan.steps.is_empty() {
-                                        details { summary { (words::some(plan.steps.len(), "step")) } ul { @for step in plan.steps.iter().take(50) { li { (step) } } } }
+                                        details { summary { (formatting::plural(plan.steps.len(), "step")) } ul { @for step in plan.steps.iter().take(50) { li { (step) } } } }
                                     }
                                 }
                             }
@@ -246,45 +246,45 @@ fn plan(draft: &Draft) -> Markup {
     }
 }
 
-fn apply(draft: &Draft) -> Markup {
+fn apply_panel(draft: &Draft) -> Markup {
     html! {
         section.panel #apply aria-labelledby="apply-title" {
             header { h2 #apply-title { "Apply" } }
             p.fields {
                 label.grow { "Comment " input name="comment" value=(draft.comment) placeholder="Reason (visible to other users)"; }
-                @if !draft.expect.is_empty() {
-                    button name="do" value="try" disabled[draft.is_wrong()] { "Start canary" }
+                @if !draft.base_revision.is_empty() {
+                    button name="do" value="try" disabled[draft.has_errors()] { "Start canary" }
                 }
-                button.do name="do" value="apply" disabled[draft.is_wrong()] { "Apply to all nodes" }
-                input type="hidden" name="expect" value=(draft.expect);
+                button.do name="do" value="apply" disabled[draft.has_errors()] { "Apply to all nodes" }
+                input type="hidden" name="expect" value=(draft.base_revision);
             }
         }
     }
 }
 
 /// Handles `POST /spec`, which checks the posted spec, applies it, or starts a canary.
-pub(crate) async fn write(Extension(browser): Extension<Arc<Visit>>, body: Bytes) -> Response {
+pub(crate) async fn submit(Extension(browser): Extension<Arc<BrowserSession>>, body: Bytes) -> Response {
     let session = &browser.session;
-    let fields = Fields::read(&body);
-    let mut draft = Draft::of(&fields, session).await;
+    let fields = Fields::parse(&body);
+    let mut draft = Draft::from_form(&fields, session).await;
     let mut notice = None;
     let action = fields.text("do");
-    if action != "check" && !draft.is_wrong() {
+    if action != "check" && !draft.has_errors() {
         // A draft started before the fleet had a spec has no base revision, so applying it would overwrite a spec
         // written in the meantime.
         let base = draft.plan.as_ref().map(|plan| plan.base_revision.as_str());
-        let concurrent_revision = base.filter(|base| draft.expect.is_empty() && !base.is_empty());
+        let concurrent_revision = base.filter(|base| draft.base_revision.is_empty() && !base.is_empty());
         let result = match concurrent_revision {
-            Some(base) => Err(Refused {
-                newest: base.parse().ok(),
-                ..Refused::default()
+            Some(base) => Err(RequestError {
+                current_revision: base.parse().ok(),
+                ..RequestError::default()
             }),
-            None if action == "try" => draft.try_out(session).await,
+            None if action == "try" => draft.start_canary(session).await,
             None => draft.apply(session).await,
         };
         match result {
             Ok(notice) => {
-                session.fleet.look_again().await;
+                session.fleet.invalidate_snapshot().await;
                 // A canary creates no revision, and is shown on the Fleet page.
                 let page = match notice.revision {
                     Some(_) => "spec",
@@ -293,57 +293,57 @@ pub(crate) async fn write(Extension(browser): Extension<Arc<Visit>>, body: Bytes
                 let id = session.notices.put(notice);
                 return Redirect::to(&format!("{page}?done={id}")).into_response();
             }
-            Err(error) => match error.newest {
+            Err(error) => match error.current_revision {
                 Some(latest) => {
                     let message = format!(
                         "another user applied {latest} while you were editing. The diff below is \
                          now against that revision. Check that it does not revert their changes, \
                          then apply again."
                     );
-                    notice = Some(Notice::from(Refused::from(message)));
-                    draft.expect = latest.to_string();
+                    notice = Some(Notice::from(RequestError::from(message)));
+                    draft.base_revision = latest.to_string();
                 }
-                None => draft = draft.refused(error),
+                None => draft = draft.with_error(error),
             },
         }
     }
-    session.fleet.look_again().await;
+    session.fleet.invalidate_snapshot().await;
     let query = match notice {
         Some(notice) => format!("done={}", session.notices.put(notice)),
         None => String::new(),
     };
-    let page = drafted(session, &Fields::read(query.as_bytes()), &draft).await;
-    let status = match draft.is_wrong() {
+    let page = draft_page(session, &Fields::parse(query.as_bytes()), &draft).await;
+    let status = match draft.has_errors() {
         true => StatusCode::UNPROCESSABLE_ENTITY,
         false => StatusCode::OK,
     };
-    (status, Html(frame(&browser, Tab::Spec, page))).into_response()
+    (status, Html(layout(&browser, Tab::Spec, page))).into_response()
 }
 
-async fn drafted(
+async fn draft_page(
     session: &Session,
     query: &Fields,
     draft: &Draft,
-) -> Result<crate::page::Page, Refused> {
-    let snapshot = session.fleet.seen().await?;
-    let context = View {
+) -> Result<crate::page::Page, RequestError> {
+    let snapshot = session.fleet.snapshot().await?;
+    let context = PageContext {
         session,
-        seen: &snapshot,
+        snapshot: &snapshot,
         query,
     };
-    let mut parts = Parts::default();
-    let (title, content) = whole(&context, &mut parts, draft).await?;
+    let mut parts = LiveParts::default();
+    let (title, content) = render(&context, &mut parts, draft).await?;
     Ok(session.assemble(&context, parts, &title, &content))
 }
 
 /// Handles `POST /spec/check`, which returns the updated errors, diff and plan while the user types.
 pub(crate) async fn check(Extension(session): Extension<Arc<Session>>, body: Bytes) -> Response {
-    let draft = Draft::of(&Fields::read(&body), &session).await;
-    let mut parts = vec![("findings", findings(&draft)), ("lines", lines(&draft))];
-    if !draft.is_wrong() {
-        parts.extend([("difference", difference(&draft)), ("plan", plan(&draft))]);
+    let draft = Draft::from_form(&Fields::parse(&body), &session).await;
+    let mut parts = vec![("findings", error_list(&draft)), ("lines", line_overlay(&draft))];
+    if !draft.has_errors() {
+        parts.extend([("difference", diff_panel(&draft)), ("plan", plan_panel(&draft))]);
     }
-    parts.push(("apply", apply(&draft)));
+    parts.push(("apply", apply_panel(&draft)));
     let parts = parts.into_iter().map(|(id, part)| (id, part.into_string()));
     Json(parts.collect::<Vec<_>>()).into_response()
 }

@@ -4,7 +4,7 @@
 //! The next poll is due when the TTL expires, but after at least one second and at most one interval. NXDOMAIN and
 //! NODATA (RFC 2308) are valid responses without servers. Any other reply without records is an error.
 
-mod ask;
+mod resolver;
 mod reply;
 mod srv;
 
@@ -18,18 +18,18 @@ use hafleet_model::spec::DnsRecord;
 use hickory_resolver::proto::rr::{Name, RData, RecordType};
 use tokio::time::{sleep, timeout};
 
-use self::ask::NameServers;
-use self::srv::Service;
-use crate::answer::{Address, AddressKind, Answer, Condition, Found, LeftOut, SourceError};
-use crate::pauses::Pauses;
+use self::resolver::NameServers;
+use self::srv::SrvTarget;
+use crate::response::{Address, AddressKind, SourceResponse, Readiness, DiscoveredServer, SkippedItem, SourceError};
+use crate::schedule::PollSchedule;
 use crate::query::DnsQuery;
-use crate::source::{Answers, Source, SourceSettings};
+use crate::source::{ResponseSender, Source, SourceSettings};
 
 /// The minimum delay between polls, regardless of the TTL. A shorter poll interval takes precedence.
-const SHORTEST_LIFE: Duration = Duration::from_secs(1);
+const MIN_TTL: Duration = Duration::from_secs(1);
 
 /// The number of SRV targets that are resolved concurrently.
-const TARGETS_AT_ONCE: usize = 8;
+const MAX_CONCURRENT_LOOKUPS: usize = 8;
 
 /// A source that polls one DNS name and record type.
 ///
@@ -43,9 +43,9 @@ pub struct DnsSource {
 }
 
 /// A complete response with its TTL, if the name server provided one.
-struct Whole {
-    answer: Answer,
-    life: Option<Duration>,
+struct Lookup {
+    response: SourceResponse,
+    ttl: Option<Duration>,
 }
 
 impl DnsSource {
@@ -53,49 +53,49 @@ impl DnsSource {
         Self { query, settings }
     }
 
-    async fn ask(
+    async fn poll(
         &self,
         servers: &mut Option<NameServers>,
         time_limit: Duration,
-    ) -> Result<Whole, SourceError> {
+    ) -> Result<Lookup, SourceError> {
         let servers = match servers {
             Some(servers) => servers,
-            None => servers.insert(NameServers::of(&self.query.resolvers, time_limit)?),
+            None => servers.insert(NameServers::new(&self.query.resolvers, time_limit)?),
         };
         let name = fully_qualified(&self.query.name)?;
         match self.query.record {
-            DnsRecord::A => addresses(servers, &name, RecordType::A).await,
-            DnsRecord::Aaaa => addresses(servers, &name, RecordType::AAAA).await,
-            DnsRecord::Srv => services(servers, &name).await,
+            DnsRecord::A => resolve_addresses(servers, &name, RecordType::A).await,
+            DnsRecord::Aaaa => resolve_addresses(servers, &name, RecordType::AAAA).await,
+            DnsRecord::Srv => resolve_srv(servers, &name).await,
         }
     }
 }
 
 #[async_trait]
 impl Source for DnsSource {
-    async fn follow(&self, sender: &Answers) {
+    async fn discover(&self, sender: &ResponseSender) {
         let SourceSettings { interval, .. } = self.settings;
         let time_limit = self.settings.timeout.min(interval);
-        let mut schedule = Pauses::new(interval);
+        let mut schedule = PollSchedule::new(interval);
         let mut servers = None;
         loop {
-            let timed_result = timeout(time_limit, self.ask(&mut servers, time_limit)).await;
+            let timed_result = timeout(time_limit, self.poll(&mut servers, time_limit)).await;
             let result = timed_result.unwrap_or_else(|_| {
                 Err(SourceError::Unreachable {
                     what: self.query.name.clone(),
-                    why: format!("no complete response within {time_limit:?}"),
+                    reason: format!("no complete response within {time_limit:?}"),
                 })
             });
             let delay = match result {
-                Ok(Whole { answer: response, life: ttl }) => {
-                    sender.put(Ok(response));
-                    let regular_delay = schedule.after_answer();
-                    ttl.map_or(regular_delay, |ttl| regular_delay.min(ttl.max(SHORTEST_LIFE)))
+                Ok(Lookup { response, ttl }) => {
+                    sender.send(Ok(response));
+                    let regular_delay = schedule.after_response();
+                    ttl.map_or(regular_delay, |ttl| regular_delay.min(ttl.max(MIN_TTL)))
                 }
                 Err(error) => {
                     // Reload the system's resolver configuration, which may have changed.
                     servers = None;
-                    sender.put(Err(error));
+                    sender.send(Err(error));
                     schedule.after_error()
                 }
             };
@@ -111,30 +111,30 @@ fn fully_qualified(text: &str) -> Result<Name, SourceError> {
     });
     name.map_err(|error| SourceError::Unconfigured {
         what: text.to_owned(),
-        why: format!("invalid DNS name: {error}"),
+        reason: format!("invalid DNS name: {error}"),
     })
 }
 
-async fn addresses(
+async fn resolve_addresses(
     servers: &NameServers,
     name: &Name,
     record_type: RecordType,
-) -> Result<Whole, SourceError> {
-    let records = servers.ask(name, record_type).await?;
+) -> Result<Lookup, SourceError> {
+    let records = servers.resolve(name, record_type).await?;
     let ips: BTreeSet<_> = records.data.iter().filter_map(RData::ip_addr).collect();
-    let discovered = ips.into_iter().map(|ip| found(ip.to_string(), ip));
-    Ok(Whole {
-        answer: Answer {
-            found: discovered.collect(),
-            ..Answer::default()
+    let discovered = ips.into_iter().map(|ip| discovered_server(ip.to_string(), ip));
+    Ok(Lookup {
+        response: SourceResponse {
+            servers: discovered.collect(),
+            ..SourceResponse::default()
         },
-        life: records.life,
+        ttl: records.ttl,
     })
 }
 
-async fn services(servers: &NameServers, name: &Name) -> Result<Whole, SourceError> {
-    let records = servers.ask(name, RecordType::SRV).await?;
-    let selected = srv::chosen(records.data.iter().filter_map(|data| match data {
+async fn resolve_srv(servers: &NameServers, name: &Name) -> Result<Lookup, SourceError> {
+    let records = servers.resolve(name, RecordType::SRV).await?;
+    let selected = srv::select_targets(records.data.iter().filter_map(|data| match data {
         RData::SRV(srv) => Some(srv),
         _ => None,
     }));
@@ -142,30 +142,30 @@ async fn services(servers: &NameServers, name: &Name) -> Result<Whole, SourceErr
     let targets: BTreeSet<_> = targets.collect();
     let lookups = stream::iter(targets)
         .map(|target| async move {
-            let addresses = both(servers, &target).await?;
+            let addresses = resolve_target(servers, &target).await?;
             Ok((target, addresses))
         })
-        .buffer_unordered(TARGETS_AT_ONCE);
+        .buffer_unordered(MAX_CONCURRENT_LOOKUPS);
     let addresses_by_target: BTreeMap<_, _> = lookups.try_collect().await?;
     let ttls = addresses_by_target.values().map(|(_, ttl)| *ttl);
-    let ttl = ttls.chain([records.life]).flatten().min();
-    let mut response = Answer::default();
+    let ttl = ttls.chain([records.ttl]).flatten().min();
+    let mut response = SourceResponse::default();
     for srv_target in &selected {
         let ips = addresses_by_target.get(&srv_target.target).map(|(ips, _)| ips);
-        add(&mut response, srv_target, ips.unwrap_or(&BTreeSet::new()));
+        add_target(&mut response, srv_target, ips.unwrap_or(&BTreeSet::new()));
     }
-    Ok(Whole { answer: response, life: ttl })
+    Ok(Lookup { response, ttl })
 }
 
 /// The addresses of a target and their TTL.
 type Addresses = (BTreeSet<IpAddr>, Option<Duration>);
 
 /// Returns the IPv4 addresses of `target`, or its IPv6 addresses if it has none.
-async fn both(servers: &NameServers, target: &Name) -> Result<Addresses, SourceError> {
+async fn resolve_target(servers: &NameServers, target: &Name) -> Result<Addresses, SourceError> {
     let mut ttls = Vec::new();
     for record_type in [RecordType::A, RecordType::AAAA] {
-        let records = servers.ask(target, record_type).await?;
-        ttls.push(records.life);
+        let records = servers.resolve(target, record_type).await?;
+        ttls.push(records.ttl);
         let ips: BTreeSet<_> = records.data.iter().filter_map(RData::ip_addr).collect();
         if !ips.is_empty() {
             return Ok((ips, ttls.into_iter().flatten().min()));
@@ -176,13 +176,13 @@ async fn both(servers: &NameServers, target: &Name) -> Result<Addresses, SourceE
 
 /// Adds a server for each of a target's addresses. If there is only one, the ID omits the address, so that the server
 /// keeps its name when the address changes.
-fn add(response: &mut Answer, srv_target: &Service, ips: &BTreeSet<IpAddr>) {
+fn add_target(response: &mut SourceResponse, srv_target: &SrvTarget, ips: &BTreeSet<IpAddr>) {
     let target = srv_target.target.to_utf8();
     let id = format!("{}:{}", target.trim_end_matches('.'), srv_target.port);
     if ips.is_empty() {
-        response.left_out.push(LeftOut {
-            what: id,
-            why: "the SRV target has no address".to_owned(),
+        response.skipped.push(SkippedItem {
+            name: id,
+            reason: "the SRV target has no address".to_owned(),
         });
         return;
     }
@@ -192,16 +192,16 @@ fn add(response: &mut Answer, srv_target: &Service, ips: &BTreeSet<IpAddr>) {
         } else {
             format!("{id}:{ip}")
         };
-        response.found.push(Found {
+        response.servers.push(DiscoveredServer {
             port: Some(srv_target.port),
             weight: srv_target.weight,
-            ..found(id, *ip)
+            ..discovered_server(id, *ip)
         });
     }
 }
 
-fn found(id: String, ip: IpAddr) -> Found {
-    Found {
+fn discovered_server(id: String, ip: IpAddr) -> DiscoveredServer {
+    DiscoveredServer {
         id,
         addresses: vec![Address {
             kind: AddressKind::Private,
@@ -210,7 +210,7 @@ fn found(id: String, ip: IpAddr) -> Found {
         port: None,
         weight: None,
         zone: None,
-        condition: Condition::InService,
+        readiness: Readiness::InService,
         labels: BTreeMap::new(),
     }
 }

@@ -6,10 +6,10 @@ use hickory_resolver::net::{DnsError, NetError, NoRecords};
 use hickory_resolver::proto::op::{Message, ResponseCode};
 use hickory_resolver::proto::rr::{Name, RData, RecordType};
 
-use crate::answer::SourceError;
+use crate::response::SourceError;
 
 /// The maximum length of a CNAME chain.
-pub(super) const MOST_ALIASES: usize = 8;
+pub(super) const MAX_CNAME_CHAIN: usize = 8;
 
 /// All records of one name and type.
 #[derive(Debug, Default, PartialEq)]
@@ -17,14 +17,14 @@ pub(super) struct Records {
     /// The record data, which is empty for a negative response.
     pub(super) data: Vec<RData>,
     /// The lowest TTL in the reply, if it has one.
-    pub(super) life: Option<Duration>,
+    pub(super) ttl: Option<Duration>,
 }
 
 /// A usable reply.
 #[derive(Debug, PartialEq)]
 pub(super) enum Reply {
     /// The final result, which may have no records.
-    Known(Records),
+    Resolved(Records),
     /// The target and TTL of a CNAME that needs another query.
     Alias(Name, Duration),
 }
@@ -33,7 +33,7 @@ pub(super) enum Reply {
 ///
 /// # Errors
 /// Fails if the reply neither contains records or a CNAME, nor states that there are none.
-pub(super) fn read(
+pub(super) fn interpret(
     reply: Result<Message, NetError>,
     server: &str,
     name: &Name,
@@ -41,15 +41,15 @@ pub(super) fn read(
 ) -> Result<Reply, SourceError> {
     let malformed = |reason: String| SourceError::Malformed {
         what: server.to_owned(),
-        why: reason,
+        reason,
     };
     match reply {
-        Ok(message) => message_of(&message, name, record_type).map_err(malformed),
-        Err(NetError::Dns(DnsError::NoRecordsFound(no_records))) => nothing(&no_records).map_err(malformed),
+        Ok(message) => interpret_message(&message, name, record_type).map_err(malformed),
+        Err(NetError::Dns(DnsError::NoRecordsFound(no_records))) => interpret_negative(&no_records).map_err(malformed),
         Err(NetError::Dns(DnsError::ResponseCode(ResponseCode::Refused))) => {
-            Err(SourceError::Refused {
+            Err(SourceError::Denied {
                 what: server.to_owned(),
-                why: format!("REFUSED for {name}"),
+                reason: format!("REFUSED for {name}"),
             })
         }
         Err(NetError::Dns(DnsError::ResponseCode(code))) => {
@@ -59,13 +59,13 @@ pub(super) fn read(
         Err(NetError::Truncated) => Err(malformed("truncated even over TCP".to_owned())),
         Err(error) => Err(SourceError::Unreachable {
             what: server.to_owned(),
-            why: error.to_string(),
+            reason: error.to_string(),
         }),
     }
 }
 
 /// Interprets an NXDOMAIN or NODATA reply (RFC 2308, section 2).
-fn nothing(no_records: &NoRecords) -> Result<Reply, String> {
+fn interpret_negative(no_records: &NoRecords) -> Result<Reply, String> {
     match no_records.response_code {
         ResponseCode::NXDomain | ResponseCode::NoError => {}
         code => return Err(format!("{code} without records")),
@@ -75,13 +75,13 @@ fn nothing(no_records: &NoRecords) -> Result<Reply, String> {
     if no_records.soa.is_none() && no_records.ns.is_some() {
         return Err("referral to other name servers: use a recursive resolver".to_owned());
     }
-    Ok(Reply::Known(Records {
+    Ok(Reply::Resolved(Records {
         data: Vec::new(),
-        life: no_records.negative_ttl.map(seconds),
+        ttl: no_records.negative_ttl.map(seconds),
     }))
 }
 
-fn message_of(message: &Message, queried_name: &Name, record_type: RecordType) -> Result<Reply, String> {
+fn interpret_message(message: &Message, queried_name: &Name, record_type: RecordType) -> Result<Reply, String> {
     let is_nxdomain = match message.response_code {
         ResponseCode::NoError => false,
         ResponseCode::NXDomain => true,
@@ -89,7 +89,7 @@ fn message_of(message: &Message, queried_name: &Name, record_type: RecordType) -
     };
     let mut name = queried_name;
     let mut min_ttl = u32::MAX;
-    for _ in 0..=MOST_ALIASES {
+    for _ in 0..=MAX_CNAME_CHAIN {
         let mut records = Vec::new();
         let mut alias = None;
         for record in message.answers.iter().filter(|record| record.name == *name) {
@@ -101,13 +101,13 @@ fn message_of(message: &Message, queried_name: &Name, record_type: RecordType) -
             }
         }
         if !records.is_empty() {
-            return Ok(Reply::Known(Records {
+            return Ok(Reply::Resolved(Records {
                 data: records,
-                life: Some(seconds(min_ttl)),
+                ttl: Some(seconds(min_ttl)),
             }));
         }
         let Some((target, ttl)) = alias else {
-            return ended(name, queried_name, is_nxdomain, min_ttl);
+            return interpret_chain_end(name, queried_name, is_nxdomain, min_ttl);
         };
         min_ttl = min_ttl.min(ttl);
         name = target;
@@ -116,11 +116,11 @@ fn message_of(message: &Message, queried_name: &Name, record_type: RecordType) -
 }
 
 /// Handles a reply whose CNAME chain, if any, ends at `name` without records.
-fn ended(name: &Name, queried_name: &Name, is_nxdomain: bool, ttl: u32) -> Result<Reply, String> {
+fn interpret_chain_end(name: &Name, queried_name: &Name, is_nxdomain: bool, ttl: u32) -> Result<Reply, String> {
     if is_nxdomain {
-        return Ok(Reply::Known(Records {
+        return Ok(Reply::Resolved(Records {
             data: Vec::new(),
-            life: Some(seconds(ttl)),
+            ttl: Some(seconds(ttl)),
         }));
     }
     if name == queried_name {

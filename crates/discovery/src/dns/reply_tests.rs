@@ -8,7 +8,7 @@ fn name(text: &str) -> Name {
     Name::from_ascii(text).unwrap()
 }
 
-fn a(owner: &str, ttl: u32, last_octet: u8) -> Record {
+fn a_record(owner: &str, ttl: u32, last_octet: u8) -> Record {
     let ip = std::net::IpAddr::from([192, 0, 2, last_octet]);
     Record::from_rdata(name(owner), ttl, RData::from(ip))
 }
@@ -22,22 +22,22 @@ fn reply(code: ResponseCode, records: &[Record]) -> Result<Reply, SourceError> {
     message.add_query(Query::query(name("app.test."), RecordType::A));
     message.add_answers(records.iter().cloned());
     message.metadata.response_code = code;
-    read(Ok(message), "it", &name("app.test."), RecordType::A)
+    interpret(Ok(message), "it", &name("app.test."), RecordType::A)
 }
 
-fn known(reply: Result<Reply, SourceError>) -> (usize, Option<u64>) {
+fn count_and_ttl(reply: Result<Reply, SourceError>) -> (usize, Option<u64>) {
     match reply {
-        Ok(Reply::Known(records)) => (records.data.len(), records.life.map(|ttl| ttl.as_secs())),
+        Ok(Reply::Resolved(records)) => (records.data.len(), records.ttl.map(|ttl| ttl.as_secs())),
         other => panic!("{other:?}"),
     }
 }
 
 #[test]
 fn reply_has_the_lowest_ttl_of_its_records() {
-    let records = [a("app.test.", 60, 1), a("App.Test.", 30, 2)];
-    assert_eq!(known(reply(ResponseCode::NoError, &records)), (2, Some(30)));
-    let records = [a("x.test.", 60, 1), alias("app.test.", 5, "x.test.")];
-    assert_eq!(known(reply(ResponseCode::NoError, &records)), (1, Some(5)));
+    let records = [a_record("app.test.", 60, 1), a_record("App.Test.", 30, 2)];
+    assert_eq!(count_and_ttl(reply(ResponseCode::NoError, &records)), (2, Some(30)));
+    let records = [a_record("x.test.", 60, 1), alias("app.test.", 5, "x.test.")];
+    assert_eq!(count_and_ttl(reply(ResponseCode::NoError, &records)), (1, Some(5)));
 }
 
 #[test]
@@ -45,7 +45,7 @@ fn unresolved_cname_is_followed_unless_nxdomain() {
     let records = [alias("app.test.", 5, "x.test.")];
     let expected = Reply::Alias(name("x.test."), Duration::from_secs(5));
     assert_eq!(reply(ResponseCode::NoError, &records), Ok(expected));
-    assert_eq!(known(reply(ResponseCode::NXDomain, &records)), (0, Some(5)));
+    assert_eq!(count_and_ttl(reply(ResponseCode::NXDomain, &records)), (0, Some(5)));
 }
 
 #[test]
@@ -54,7 +54,7 @@ fn cname_loops_and_unrelated_records_are_errors() {
         alias("app.test.", 5, "x.test."),
         alias("x.test.", 5, "app.test."),
     ];
-    for records in [&cname_loop[..], &[a("other.test.", 60, 1)]] {
+    for records in [&cname_loop[..], &[a_record("other.test.", 60, 1)]] {
         let error = reply(ResponseCode::NoError, records).unwrap_err();
         assert!(matches!(error, SourceError::Malformed { .. }), "{error}");
     }
@@ -66,7 +66,7 @@ fn referral_is_an_error_but_nodata_is_not() {
         Query::query(name("app.test."), RecordType::A),
         ResponseCode::NoError,
     );
-    assert_eq!(known(nothing(&no_records).map_err(|_| unreachable!())), (0, None));
+    assert_eq!(count_and_ttl(interpret_negative(&no_records).map_err(|_| unreachable!())), (0, None));
     no_records.ns = Some([].into());
-    assert!(nothing(&no_records).unwrap_err().contains("referral"));
+    assert!(interpret_negative(&no_records).unwrap_err().contains("referral"));
 }

@@ -8,7 +8,7 @@ use hickory_resolver::proto::rr::rdata::SRV;
 
 /// A selected SRV record whose target has not been resolved yet.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(super) struct Service {
+pub(super) struct SrvTarget {
     pub(super) target: Name,
     pub(super) port: u16,
     /// The HAProxy weight, or `None` if all selected records have weight 0.
@@ -21,7 +21,7 @@ pub(super) struct Service {
 /// scaled proportionally so that the largest becomes 256. Weight 0 becomes 1, "a very small chance of being selected"
 /// (RFC 2782). If all weights are 0, the spec's weight applies. The target `.` means that the service is unavailable,
 /// and is ignored.
-pub(super) fn chosen<'r>(records: impl Iterator<Item = &'r SRV> + Clone) -> Vec<Service> {
+pub(super) fn select_targets<'r>(records: impl Iterator<Item = &'r SRV> + Clone) -> Vec<SrvTarget> {
     let available = records.filter(|srv| !srv.target.is_root());
     let lowest = available.clone().map(|srv| srv.priority).min();
     let mut weights = BTreeMap::new();
@@ -34,15 +34,15 @@ pub(super) fn chosen<'r>(records: impl Iterator<Item = &'r SRV> + Clone) -> Vec<
     let largest = weights.values().copied().max().unwrap_or(0);
     weights
         .into_iter()
-        .map(|((target, port), weight)| Service {
+        .map(|((target, port), weight)| SrvTarget {
             target,
             port,
-            weight: (largest > 0).then(|| scaled(weight, largest)),
+            weight: (largest > 0).then(|| scale_weight(weight, largest)),
         })
         .collect()
 }
 
-fn scaled(weight: u16, largest: u16) -> u16 {
+fn scale_weight(weight: u16, largest: u16) -> u16 {
     let max = u32::from(Server::MAX_WEIGHT);
     let (weight, largest) = (u32::from(weight), u32::from(largest).max(max));
     let rounded = (weight * max + largest / 2) / largest;
@@ -64,7 +64,7 @@ mod tests {
             .enumerate()
             .map(|(index, weight)| record(1, *weight, &format!("s{index}.test.")))
             .collect();
-        let targets = chosen(records.iter());
+        let targets = select_targets(records.iter());
         targets.into_iter().map(|target| target.weight).collect()
     }
 
@@ -95,8 +95,8 @@ mod tests {
         ];
         let mut reversed = records.to_vec();
         reversed.reverse();
-        let selected = chosen(records.iter());
-        assert_eq!(selected, chosen(reversed.iter()));
+        let selected = select_targets(records.iter());
+        assert_eq!(selected, select_targets(reversed.iter()));
         let targets: Vec<_> = selected.iter().map(|srv| srv.target.to_utf8()).collect();
         assert_eq!(targets, ["a.test.", "b.test."]);
         assert_eq!(selected[1].weight, Some(7));
@@ -104,6 +104,6 @@ mod tests {
 
     #[test]
     fn root_target_is_ignored() {
-        assert_eq!(chosen([record(0, 0, ".")].iter()), []);
+        assert_eq!(select_targets([record(0, 0, ".")].iter()), []);
     }
 }

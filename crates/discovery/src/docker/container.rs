@@ -8,7 +8,7 @@ use bollard::models::{
 };
 use hafleet_model::spec::Server;
 
-use crate::answer::{Address, AddressKind, Condition, Found, LeftOut};
+use crate::response::{Address, AddressKind, Readiness, DiscoveredServer, SkippedItem};
 use crate::mapping::{BACKEND_LABEL, NETWORK_LABEL};
 
 /// The label that sets a container's TCP port.
@@ -18,10 +18,10 @@ const PORT_LABEL: &str = "hafleet.port";
 const WEIGHT_LABEL: &str = "hafleet.weight";
 
 /// Only labels with this prefix are reported, because images often have long, unrelated labels.
-const OUR_LABELS: &str = "hafleet.";
+const LABEL_PREFIX: &str = "hafleet.";
 
 /// Returns the container as a server, or the reason why it is unusable. Returns `None` if it is not running.
-pub(super) fn read(container: ContainerInspectResponse) -> Option<Result<Found, LeftOut>> {
+pub(super) fn to_server(container: ContainerInspectResponse) -> Option<Result<DiscoveredServer, SkippedItem>> {
     let state = container.state.unwrap_or_default();
     if !state.running.unwrap_or(false) || state.restarting.unwrap_or(false) {
         return None;
@@ -31,27 +31,27 @@ pub(super) fn read(container: ContainerInspectResponse) -> Option<Result<Found, 
     let labels = container.config.and_then(|config| config.labels);
     let settings = container.network_settings;
     let networks = settings.and_then(|settings| settings.networks);
-    let server = found(
+    let server = parse_container(
         &name,
         &state,
         labels.unwrap_or_default(),
         networks.unwrap_or_default(),
     );
-    Some(server.map_err(|reason| LeftOut { what: name, why: reason }))
+    Some(server.map_err(|reason| SkippedItem { name, reason }))
 }
 
-fn found(
+fn parse_container(
     name: &str,
     state: &ContainerState,
     labels: HashMap<String, String>,
     networks: HashMap<String, EndpointSettings>,
-) -> Result<Found, String> {
+) -> Result<DiscoveredServer, String> {
     if state.paused.unwrap_or(false) {
         return Err("container is paused".to_owned());
     }
     let labels: BTreeMap<_, _> = labels
         .into_iter()
-        .filter(|(label, _)| label.starts_with(OUR_LABELS))
+        .filter(|(label, _)| label.starts_with(LABEL_PREFIX))
         .collect();
     if labels
         .get(BACKEND_LABEL)
@@ -62,13 +62,13 @@ fn found(
         ));
     }
     let addresses = addresses(networks, labels.get(NETWORK_LABEL))?;
-    Ok(Found {
+    Ok(DiscoveredServer {
         id: name.to_owned(),
         addresses,
-        port: number(&labels, PORT_LABEL, 1, u16::MAX)?,
-        weight: number(&labels, WEIGHT_LABEL, 0, Server::MAX_WEIGHT)?,
+        port: parse_label_number(&labels, PORT_LABEL, 1, u16::MAX)?,
+        weight: parse_label_number(&labels, WEIGHT_LABEL, 0, Server::MAX_WEIGHT)?,
         zone: None,
-        condition: condition(state),
+        readiness: readiness(state),
         labels,
     })
 }
@@ -88,7 +88,7 @@ fn addresses(
     }
     let addresses = networks.into_iter().filter_map(|(name, endpoint)| {
         Some(Address {
-            ip: ip(endpoint.ip_address).or_else(|| ip(endpoint.global_ipv6_address))?,
+            ip: parse_ip(endpoint.ip_address).or_else(|| parse_ip(endpoint.global_ipv6_address))?,
             kind: AddressKind::Network(name),
         })
     });
@@ -103,11 +103,11 @@ fn addresses(
 
 /// Parses an address. Docker reports a missing address as an empty string, and newer engines report an invalid address
 /// as placeholder text.
-fn ip(text: Option<String>) -> Option<IpAddr> {
+fn parse_ip(text: Option<String>) -> Option<IpAddr> {
     text?.parse().ok()
 }
 
-fn number(
+fn parse_label_number(
     labels: &BTreeMap<String, String>,
     label: &str,
     min: u16,
@@ -123,13 +123,13 @@ fn number(
         .ok_or_else(|| format!("label {label} is {text:?}: expected a number from {min} to {max}"))
 }
 
-fn condition(state: &ContainerState) -> Condition {
+fn readiness(state: &ContainerState) -> Readiness {
     let health = state.health.as_ref().and_then(|health| health.status);
     match health {
-        Some(HealthStatusEnum::STARTING | HealthStatusEnum::UNHEALTHY) => Condition::SetAside,
+        Some(HealthStatusEnum::STARTING | HealthStatusEnum::UNHEALTHY) => Readiness::OutOfService,
         None
         | Some(HealthStatusEnum::EMPTY | HealthStatusEnum::NONE | HealthStatusEnum::HEALTHY) => {
-            Condition::InService
+            Readiness::InService
         }
     }
 }

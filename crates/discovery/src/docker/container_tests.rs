@@ -3,7 +3,7 @@ use serde_json::{Value, json};
 use super::*;
 
 /// Converts a container with `labels` and `state` that is attached to the `bridge` network.
-fn container(labels: &Value, state: &Value) -> Option<Result<Found, LeftOut>> {
+fn container(labels: &Value, state: &Value) -> Option<Result<DiscoveredServer, SkippedItem>> {
     in_networks(
         labels,
         state,
@@ -11,12 +11,12 @@ fn container(labels: &Value, state: &Value) -> Option<Result<Found, LeftOut>> {
     )
 }
 
-fn in_networks(labels: &Value, state: &Value, networks: &Value) -> Option<Result<Found, LeftOut>> {
+fn in_networks(labels: &Value, state: &Value, networks: &Value) -> Option<Result<DiscoveredServer, SkippedItem>> {
     let inspected = json!({
         "Id": "0123", "Name": "/web-1", "State": state, "Config": {"Labels": labels},
         "NetworkSettings": {"Networks": networks},
     });
-    read(serde_json::from_value(inspected).unwrap())
+    to_server(serde_json::from_value(inspected).unwrap())
 }
 
 fn running() -> Value {
@@ -51,8 +51,8 @@ fn container_with_an_invalid_label_is_skipped() {
         let mut labels = json!({"hafleet.backend": "web"});
         labels[label] = value.into();
         let skipped = container(&labels, &running()).unwrap().unwrap_err();
-        assert_eq!(skipped.what, "web-1");
-        assert!(skipped.why.contains(fragment), "{}", skipped.why);
+        assert_eq!(skipped.name, "web-1");
+        assert!(skipped.reason.contains(fragment), "{}", skipped.reason);
     }
 }
 
@@ -61,14 +61,14 @@ fn only_running_healthy_containers_are_in_service() {
     let labels = || json!({"hafleet.backend": "web"});
     let readiness_for = |health: &str| {
         let state = json!({"Running": true, "Health": {"Status": health}});
-        container(&labels(), &state).unwrap().unwrap().condition
+        container(&labels(), &state).unwrap().unwrap().readiness
     };
-    assert_eq!(readiness_for("healthy"), Condition::InService);
-    assert_eq!(readiness_for("none"), Condition::InService);
-    assert_eq!(readiness_for("starting"), Condition::SetAside);
-    assert_eq!(readiness_for("unhealthy"), Condition::SetAside);
+    assert_eq!(readiness_for("healthy"), Readiness::InService);
+    assert_eq!(readiness_for("none"), Readiness::InService);
+    assert_eq!(readiness_for("starting"), Readiness::OutOfService);
+    assert_eq!(readiness_for("unhealthy"), Readiness::OutOfService);
     let paused = json!({"Running": true, "Paused": true});
-    let reason = container(&labels(), &paused).unwrap().unwrap_err().why;
+    let reason = container(&labels(), &paused).unwrap().unwrap_err().reason;
     assert!(reason.contains("paused"));
     for state in [
         json!({"Running": false}),
@@ -92,5 +92,5 @@ fn each_network_except_host_provides_an_address() {
     let ips: Vec<_> = server.addresses.iter().map(|address| address.ip.to_string()).collect();
     assert_eq!(ips, ["2001:db8::7", "192.0.2.8"]);
     let host = in_networks(&labels(), &running(), &json!({"host": {"IPAddress": ""}}));
-    assert!(host.unwrap().unwrap_err().why.contains("host"));
+    assert!(host.unwrap().unwrap_err().reason.contains("host"));
 }

@@ -9,7 +9,7 @@ use bollard::errors::Error;
 use bollard::{API_DEFAULT_VERSION, Docker};
 use tokio::time::timeout;
 
-use crate::answer::SourceError;
+use crate::response::SourceError;
 
 /// The endpoint of a Docker engine. Access to an engine is equivalent to root on its host, so remote endpoints require
 /// TLS.
@@ -24,7 +24,7 @@ pub enum DockerEngine {
         /// The host and port. The host is verified against the engine's certificate.
         address: String,
         /// The PEM file with the CA certificate. The system's CAs are also trusted.
-        authority: PathBuf,
+        ca: PathBuf,
         /// The PEM file with the client certificate.
         certificate: PathBuf,
         /// The PEM file with the client's private key.
@@ -45,7 +45,7 @@ impl DockerEngine {
             Self::Loopback(address) if !address.ip().is_loopback() => {
                 return Err(SourceError::Unconfigured {
                     what: self.to_string(),
-                    why: "only loopback addresses are allowed without TLS: use the Unix socket or TLS"
+                    reason: "only loopback addresses are allowed without TLS: use the Unix socket or TLS"
                         .to_owned(),
                 });
             }
@@ -54,11 +54,11 @@ impl DockerEngine {
             }
             Self::Tls {
                 address,
-                authority: ca,
+                ca,
                 certificate,
                 key,
             } => {
-                self.readable([ca, certificate, key])?;
+                self.check_readable([ca, certificate, key])?;
                 Docker::connect_with_ssl(
                     address,
                     key,
@@ -69,44 +69,44 @@ impl DockerEngine {
                 )
             }
         };
-        let docker = docker.map_err(|error| self.failure(&error))?;
+        let docker = docker.map_err(|error| self.source_error(&error))?;
         let negotiated = timeout(time_limit, docker.negotiate_version()).await;
         let negotiated = negotiated.unwrap_or(Err(Error::RequestTimeoutError));
-        negotiated.map_err(|error| self.failure(&error))
+        negotiated.map_err(|error| self.source_error(&error))
     }
 
     /// Checks that the TLS files are readable. The client would silently connect without a certificate, and the
     /// engine's resulting error would not reveal the cause.
-    fn readable(&self, files: [&PathBuf; 3]) -> Result<(), SourceError> {
+    fn check_readable(&self, files: [&PathBuf; 3]) -> Result<(), SourceError> {
         for file in files {
             std::fs::File::open(file).map_err(|error| SourceError::Unconfigured {
                 what: self.to_string(),
-                why: format!("{}: {error}", file.display()),
+                reason: format!("{}: {error}", file.display()),
             })?;
         }
         Ok(())
     }
 
     /// Classifies the error of a failed call.
-    pub(super) fn failure(&self, error: &Error) -> SourceError {
+    pub(super) fn source_error(&self, error: &Error) -> SourceError {
         let what = self.to_string();
         let reason = with_causes(error);
         match error {
             Error::DockerResponseServerError {
                 status_code: 401 | 403,
                 ..
-            } => SourceError::Refused { what, why: reason },
+            } => SourceError::Denied { what, reason },
             Error::DockerResponseServerError {
                 status_code: 429, ..
-            } => SourceError::Throttled { what, why: reason },
+            } => SourceError::Throttled { what, reason },
             Error::DockerResponseServerError { .. }
             | Error::JsonDataError { .. }
             | Error::JsonSerdeError { .. }
-            | Error::APIVersionParseError {} => SourceError::Malformed { what, why: reason },
+            | Error::APIVersionParseError {} => SourceError::Malformed { what, reason },
             Error::CertPathError { .. }
             | Error::CertParseError { .. }
-            | Error::CertMultipleKeys { .. } => SourceError::Unconfigured { what, why: reason },
-            _ => SourceError::Unreachable { what, why: reason },
+            | Error::CertMultipleKeys { .. } => SourceError::Unconfigured { what, reason },
+            _ => SourceError::Unreachable { what, reason },
         }
     }
 }

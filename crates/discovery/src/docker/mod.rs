@@ -21,24 +21,24 @@ use tokio::time::{Instant, sleep, sleep_until, timeout, timeout_at};
 use tracing::warn;
 
 pub use self::engine::DockerEngine;
-use crate::answer::{Answer, SourceError};
+use crate::response::{SourceResponse, SourceError};
 use crate::mapping::BACKEND_LABEL;
-use crate::pauses::Pauses;
-use crate::source::{Answers, Source, SourceSettings};
+use crate::schedule::PollSchedule;
+use crate::source::{ResponseSender, Source, SourceSettings};
 
 /// The minimum time between sessions. It prevents a busy loop if the event stream closes immediately, as it does behind
 /// a proxy that forbids events.
-const BETWEEN_SESSIONS: Duration = Duration::from_secs(1);
+const MIN_RECONNECT_INTERVAL: Duration = Duration::from_secs(1);
 /// How long the event stream must be idle before the containers are listed.
-const QUIET: Duration = Duration::from_millis(30);
+const DEBOUNCE_DELAY: Duration = Duration::from_millis(30);
 
 /// The longest wait for the event stream to become idle.
-const NOISE: Duration = Duration::from_millis(300);
+const MAX_DEBOUNCE_DELAY: Duration = Duration::from_millis(300);
 
-const INSPECTIONS_AT_ONCE: usize = 8;
+const MAX_CONCURRENT_INSPECTIONS: usize = 8;
 
 /// How far in the past a new event stream starts, so that no event is lost between two streams.
-const OVERLAP: Duration = Duration::from_secs(2);
+const EVENT_OVERLAP: Duration = Duration::from_secs(2);
 
 /// The events that can add, change or remove a server (Docker Engine API, `GET /events`).
 const EVENTS: [&str; 9] = [
@@ -70,19 +70,19 @@ impl DockerSource {
 
     /// Connects and sends responses until an error occurs. Returns `None` if only the event stream closed, because the
     /// next session will show whether the engine is still reachable.
-    async fn session(&self, sender: &Answers, schedule: &mut Pauses) -> Option<SourceError> {
-        let docker = match self.engine.connect(self.limit()).await {
+    async fn run_session(&self, sender: &ResponseSender, schedule: &mut PollSchedule) -> Option<SourceError> {
+        let docker = match self.engine.connect(self.request_timeout()).await {
             Ok(docker) => docker,
             Err(error) => return Some(error),
         };
-        let reconnect_at = Instant::now() + BETWEEN_SESSIONS;
+        let reconnect_at = Instant::now() + MIN_RECONNECT_INTERVAL;
         let mut events = events(&docker).boxed();
         loop {
-            match self.containers(&docker).await {
-                Ok(response) => sender.put(Ok(response)),
+            match self.poll(&docker).await {
+                Ok(response) => sender.send(Ok(response)),
                 Err(error) => return Some(error),
             }
-            let next_poll = Instant::now() + schedule.after_answer();
+            let next_poll = Instant::now() + schedule.after_response();
             match timeout_at(next_poll, next_change(&mut events)).await {
                 Ok(Ok(())) | Err(_) => {}
                 Ok(Err(Some(error @ Error::DockerResponseServerError { .. }))) => {
@@ -100,26 +100,26 @@ impl DockerSource {
 
     /// Returns the request timeout. It is capped at the interval, so that a slow engine still causes an update in each
     /// interval.
-    fn limit(&self) -> Duration {
+    fn request_timeout(&self) -> Duration {
         self.settings.timeout.min(self.settings.interval)
     }
 
-    async fn containers(&self, docker: &Docker) -> Result<Answer, SourceError> {
-        let result = timeout(self.limit(), look(docker)).await;
+    async fn poll(&self, docker: &Docker) -> Result<SourceResponse, SourceError> {
+        let result = timeout(self.request_timeout(), list_servers(docker)).await;
         let result = result.unwrap_or(Err(Error::RequestTimeoutError));
-        result.map_err(|error| self.engine.failure(&error))
+        result.map_err(|error| self.engine.source_error(&error))
     }
 }
 
 #[async_trait]
 impl Source for DockerSource {
-    async fn follow(&self, sender: &Answers) {
-        let mut schedule = Pauses::new(self.settings.interval);
+    async fn discover(&self, sender: &ResponseSender) {
+        let mut schedule = PollSchedule::new(self.settings.interval);
         loop {
-            let error = self.session(sender, &mut schedule).await;
+            let error = self.run_session(sender, &mut schedule).await;
             let delay = schedule.after_error();
             if let Some(error) = error {
-                sender.put(Err(error));
+                sender.send(Err(error));
             }
             sleep(delay).await;
         }
@@ -128,7 +128,7 @@ impl Source for DockerSource {
 
 fn events(docker: &Docker) -> impl Stream<Item = Result<EventMessage, Error>> + use<> {
     let now = SystemTime::now().duration_since(UNIX_EPOCH);
-    let since = now.unwrap_or_default().saturating_sub(OVERLAP).as_secs();
+    let since = now.unwrap_or_default().saturating_sub(EVENT_OVERLAP).as_secs();
     let filters = HashMap::from([
         ("type", vec!["container", "network"]),
         ("event", EVENTS.to_vec()),
@@ -148,10 +148,10 @@ async fn next_change<S>(events: &mut S) -> Result<(), Option<Error>>
 where
     S: Stream<Item = Result<EventMessage, Error>> + Unpin,
 {
-    next(events).await?;
-    let deadline = Instant::now() + NOISE;
+    next_event(events).await?;
+    let deadline = Instant::now() + MAX_DEBOUNCE_DELAY;
     while Instant::now() < deadline {
-        match timeout(QUIET, next(events)).await {
+        match timeout(DEBOUNCE_DELAY, next_event(events)).await {
             Ok(event) => event?,
             Err(_) => break,
         }
@@ -159,7 +159,7 @@ where
     Ok(())
 }
 
-async fn next<S>(events: &mut S) -> Result<(), Option<Error>>
+async fn next_event<S>(events: &mut S) -> Result<(), Option<Error>>
 where
     S: Stream<Item = Result<EventMessage, Error>> + Unpin,
 {
@@ -171,7 +171,7 @@ where
 }
 
 /// Lists and inspects all containers with the backend label. Containers that are removed in between are omitted.
-async fn look(docker: &Docker) -> Result<Answer, Error> {
+async fn list_servers(docker: &Docker) -> Result<SourceResponse, Error> {
     let filters = HashMap::from([("label", vec![BACKEND_LABEL])]);
     let options = ListContainersOptionsBuilder::new()
         .filters(&filters)
@@ -187,17 +187,17 @@ async fn look(docker: &Docker) -> Result<Answer, Error> {
                 inspected => inspected.map(Some),
             }
         })
-        .buffer_unordered(INSPECTIONS_AT_ONCE);
+        .buffer_unordered(MAX_CONCURRENT_INSPECTIONS);
     let mut inspected: Vec<_> = inspected.try_collect().await?;
-    let mut response = Answer::default();
+    let mut response = SourceResponse::default();
     for container in inspected.drain(..).flatten() {
-        match container::read(container) {
+        match container::to_server(container) {
             None => {}
-            Some(Ok(server)) => response.found.push(server),
-            Some(Err(skipped)) => response.left_out.push(skipped),
+            Some(Ok(server)) => response.servers.push(server),
+            Some(Err(skipped)) => response.skipped.push(skipped),
         }
     }
-    response.found.sort();
-    response.left_out.sort();
+    response.servers.sort();
+    response.skipped.sort();
     Ok(response)
 }

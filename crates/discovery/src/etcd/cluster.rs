@@ -11,19 +11,19 @@ use tokio::sync::Mutex;
 use tokio::time::timeout;
 
 use super::settings::EtcdSettings;
-use super::version2::Access;
-use crate::answer::SourceError;
+use super::version2::V2Client;
+use crate::response::SourceError;
 
 /// The endpoints of a cluster, and the connection to one member for as long as any source uses it.
 #[derive(Debug)]
 pub(super) struct Cluster {
     endpoints: Vec<String>,
     settings: EtcdSettings,
-    link: Mutex<Link>,
+    connection: Mutex<ConnectionState>,
 }
 
 #[derive(Debug)]
-struct Link {
+struct ConnectionState {
     /// The index of the connected member, or of the next member to try, modulo the cluster size.
     index: usize,
     member: Weak<Member>,
@@ -35,9 +35,9 @@ pub(super) struct Member {
     /// The v3 gRPC client, which is cheap to clone.
     pub(super) client: Client,
     /// The client for the v2 HTTP API.
-    pub(super) version2: Access,
+    pub(super) v2_client: V2Client,
     /// The time limit of one request.
-    pub(super) patience: Duration,
+    pub(super) request_timeout: Duration,
 }
 
 impl Cluster {
@@ -46,7 +46,7 @@ impl Cluster {
         Self {
             endpoints: endpoints.iter().cloned().collect(),
             settings,
-            link: Mutex::new(Link {
+            connection: Mutex::new(ConnectionState {
                 index,
                 member: Weak::new(),
             }),
@@ -61,7 +61,7 @@ impl Cluster {
     /// Returns the existing connection, or connects to the next member. `query_timeout` is divided among the members,
     /// so that all of them can be tried within it.
     pub(super) async fn member(&self, query_timeout: Duration) -> Result<Arc<Member>, SourceError> {
-        let mut connection = self.link.lock().await;
+        let mut connection = self.connection.lock().await;
         if let Some(member) = connection.member.upgrade() {
             return Ok(member);
         }
@@ -86,8 +86,8 @@ impl Cluster {
     }
 
     /// Marks `member` as failed, so that the next connection goes to another member.
-    pub(super) async fn leave(&self, member: &Arc<Member>) {
-        let mut connection = self.link.lock().await;
+    pub(super) async fn fail_over(&self, member: &Arc<Member>) {
+        let mut connection = self.connection.lock().await;
         if connection.member.as_ptr() == Arc::as_ptr(member) {
             connection.member = Weak::new();
             connection.index += 1;
@@ -101,30 +101,30 @@ impl Cluster {
             false if credentials.has_tls() => format!("https://{endpoint}"),
             false => format!("http://{endpoint}"),
         };
-        let options = credentials.options(&url, request_timeout)?;
-        let v2_client = Access::new(&credentials, &url)?;
+        let options = credentials.connect_options(&url, request_timeout)?;
+        let v2_client = V2Client::new(&credentials, &url)?;
         let client = timeout(request_timeout, Client::connect([&url], Some(options)))
             .await
-            .map_err(|_| silent(&url, request_timeout))?
+            .map_err(|_| timeout_error(&url, request_timeout))?
             .map_err(|error| source_error(&url, &error))?;
         Ok(Member {
             url,
             client,
-            version2: v2_client,
-            patience: request_timeout,
+            v2_client,
+            request_timeout,
         })
     }
 }
 
 impl Member {
     /// Awaits `call` with the member's request timeout.
-    pub(super) async fn within<T>(
+    pub(super) async fn with_timeout<T>(
         &self,
         call: impl Future<Output = Result<T, SourceError>>,
     ) -> Result<T, SourceError> {
-        timeout(self.patience, call)
+        timeout(self.request_timeout, call)
             .await
-            .unwrap_or_else(|_| Err(silent(&self.url, self.patience)))
+            .unwrap_or_else(|_| Err(timeout_error(&self.url, self.request_timeout)))
     }
 
     /// Converts `error` to a [`SourceError`] that names this member.
@@ -161,7 +161,7 @@ pub(super) fn source_error(url: &str, error: &Error) -> SourceError {
         }
         other => {
             let reason = other.to_string();
-            return SourceError::Unreachable { what, why: reason };
+            return SourceError::Unreachable { what, reason };
         }
     };
     let message = status.message().to_owned();
@@ -169,12 +169,12 @@ pub(super) fn source_error(url: &str, error: &Error) -> SourceError {
         code::INVALID_ARGUMENT
         | code::PERMISSION_DENIED
         | code::FAILED_PRECONDITION
-        | code::UNAUTHENTICATED => SourceError::Refused { what, why: message },
-        code::RESOURCE_EXHAUSTED => SourceError::Throttled { what, why: message },
-        code::OUT_OF_RANGE => SourceError::Malformed { what, why: message },
+        | code::UNAUTHENTICATED => SourceError::Denied { what, reason: message },
+        code::RESOURCE_EXHAUSTED => SourceError::Throttled { what, reason: message },
+        code::OUT_OF_RANGE => SourceError::Malformed { what, reason: message },
         _ => SourceError::Unreachable {
             what,
-            why: with_causes(status),
+            reason: with_causes(status),
         },
     }
 }
@@ -185,7 +185,7 @@ pub(super) fn is_out_of_range(error: &Error) -> bool {
 }
 
 /// Returns the error for a request to `url` that timed out.
-pub(super) fn silent(url: &str, elapsed: std::time::Duration) -> SourceError {
+pub(super) fn timeout_error(url: &str, elapsed: std::time::Duration) -> SourceError {
     SourceError::unreachable(
         format!("etcd at {url}"),
         format!("no response within {} ms", elapsed.as_millis()),

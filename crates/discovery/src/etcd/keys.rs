@@ -33,7 +33,7 @@ impl Keys {
     }
 
     /// Iterates over the keys that start with `prefix` and their values, with the prefix removed.
-    pub(crate) fn below<'a>(
+    pub(crate) fn under_prefix<'a>(
         &'a self,
         prefix: &'a str,
     ) -> impl Iterator<Item = (&'a [u8], &'a [u8])> {

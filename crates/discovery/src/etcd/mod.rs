@@ -1,7 +1,7 @@
 //! Discovers servers and services by watching etcd.
 //!
 //! A source reads all keys under its prefix at one revision, sends a response, and watches from the next revision
-//! ([`prefix_source`]). [`servers`] and [`crate::services`] parse the keys. Sources of the same cluster share one
+//! ([`prefix_source`]). [`servers`] and [`crate::resolve_srv`] parse the keys. Sources of the same cluster share one
 //! connection and fail over together ([`cluster`]).
 //!
 //! A closed watch is never resumed at its old revision, because the history may have been compacted, and a cluster that
@@ -11,7 +11,7 @@
 //! If a prefix has no v3 keys, its v2 keys are used, provided that the members serve the v2 API ([`version2`]).
 
 mod cluster;
-mod follow;
+mod prefix_source;
 mod keys;
 mod read;
 pub(crate) mod servers;
@@ -24,10 +24,10 @@ use std::sync::{Arc, Weak};
 use parking_lot::Mutex;
 
 use crate::query::EtcdQuery;
-use crate::services::{self, Certificates};
+use crate::services::{self, CertificateStore};
 use crate::source::{Source, SourceSettings};
 use cluster::Cluster;
-use follow::Follower;
+use prefix_source::PrefixSource;
 
 pub use keys::Keys;
 pub use settings::EtcdSettings;
@@ -51,18 +51,18 @@ impl Etcd {
 
     /// Creates a source for the keys `<prefix>/<server>`, whose values are `address:port` or JSON.
     pub fn servers(&self, query: &EtcdQuery, settings: SourceSettings) -> Box<dyn Source> {
-        self.source(query, settings, servers::answer)
+        self.source(query, settings, servers::parse_keys)
     }
 
-    /// Creates a source for the services under a prefix. [`crate::services`] describes the key layout.
+    /// Creates a source for the services under a prefix. [`crate::resolve_srv`] describes the key layout.
     pub fn services(
         &self,
         query: &EtcdQuery,
         settings: SourceSettings,
-        certificates: Arc<dyn Certificates>,
+        certificates: Arc<dyn CertificateStore>,
     ) -> Box<dyn Source> {
         self.source(query, settings, move |prefix, keys| {
-            services::answer(prefix, keys, certificates.as_ref())
+            services::parse_keys(prefix, keys, certificates.as_ref())
         })
     }
 
@@ -70,11 +70,11 @@ impl Etcd {
         &self,
         query: &EtcdQuery,
         settings: SourceSettings,
-        parser: impl Fn(&str, &Keys) -> crate::Answer + Send + Sync + 'static,
+        parser: impl Fn(&str, &Keys) -> crate::SourceResponse + Send + Sync + 'static,
     ) -> Box<dyn Source> {
         let prefix = format!("{}/", query.prefix.trim_end_matches('/'));
         let cluster = self.cluster(&query.endpoints);
-        Box::new(Follower::new(cluster, prefix, settings, Box::new(parser)))
+        Box::new(PrefixSource::new(cluster, prefix, settings, Box::new(parser)))
     }
 
     /// Returns the cluster with these endpoints, reusing it if another source holds it.

@@ -6,10 +6,10 @@ use etcd_client::{GetOptions, GetResponse, KvClient};
 
 use super::cluster::{Member, is_out_of_range};
 use super::keys::Keys;
-use crate::answer::SourceError;
+use crate::response::SourceError;
 
 /// The number of keys per page. It is divided by eight whenever a page is too large for one message.
-const PAGE: i64 = 4096;
+const INITIAL_PAGE_SIZE: i64 = 4096;
 
 /// The size limit of a gRPC message. A value has at most 1.5 MB (etcd's `--max-request-bytes`), so a page with one key
 /// always fits.
@@ -20,10 +20,10 @@ pub(super) const MAX_MESSAGE_BYTES: usize = 32 * 1024 * 1024;
 pub(super) const MAX_KEYS: usize = 200_000;
 
 /// Reads all keys under `prefix` with a linearizable read. All pages are read at the revision of the first.
-pub(super) async fn all(member: &Member, prefix: &str) -> Result<Keys, SourceError> {
-    let mut page_size = PAGE;
+pub(super) async fn read_all(member: &Member, prefix: &str) -> Result<Keys, SourceError> {
+    let mut page_size = INITIAL_PAGE_SIZE;
     loop {
-        match pages(member, prefix, page_size).await? {
+        match read_pages(member, prefix, page_size).await? {
             Some(keys) => return Ok(keys),
             // The page was too large or the revision was compacted. Smaller pages at a new revision fix both.
             None if page_size > 1 => page_size /= 8,
@@ -45,7 +45,7 @@ pub(super) async fn count(member: &Member, prefix: &str) -> Result<(usize, i64),
 }
 
 /// Reads all pages, or returns `None` if the read must be retried with smaller pages.
-async fn pages(member: &Member, prefix: &str, page_size: i64) -> Result<Option<Keys>, SourceError> {
+async fn read_pages(member: &Member, prefix: &str, page_size: i64) -> Result<Option<Keys>, SourceError> {
     let mut values = BTreeMap::new();
     let (mut start_key, mut read_revision) = (prefix.as_bytes().to_vec(), 0);
     loop {
@@ -63,7 +63,7 @@ async fn pages(member: &Member, prefix: &str, page_size: i64) -> Result<Option<K
             let (key, value) = pair.into_key_value();
             values.insert(key, value);
         }
-        expect_few(member, prefix, values.len())?;
+        check_key_limit(member, prefix, values.len())?;
         let Some(last) = values.keys().next_back().filter(|_| has_more) else {
             return Ok(Some(Keys::new(values, read_revision)));
         };
@@ -79,7 +79,7 @@ async fn pages(member: &Member, prefix: &str, page_size: i64) -> Result<Option<K
 }
 
 /// Fails if `count` exceeds [`MAX_KEYS`].
-pub(super) fn expect_few(member: &Member, prefix: &str, count: usize) -> Result<(), SourceError> {
+pub(super) fn check_key_limit(member: &Member, prefix: &str, count: usize) -> Result<(), SourceError> {
     if count <= MAX_KEYS {
         return Ok(());
     }
@@ -95,11 +95,11 @@ fn client(member: &Member) -> KvClient {
 
 /// Returns options that read from the requested key to the end of `prefix`.
 fn range(prefix: &str) -> GetOptions {
-    GetOptions::new().with_range(end_of(prefix))
+    GetOptions::new().with_range(range_end(prefix))
 }
 
 /// Returns the smallest key after all keys that start with `prefix`, which must end in a slash.
-pub(super) fn end_of(prefix: &str) -> Vec<u8> {
+pub(super) fn range_end(prefix: &str) -> Vec<u8> {
     let mut end = prefix.as_bytes().to_vec();
     if let Some(last) = end.last_mut() {
         *last += 1;

@@ -6,14 +6,14 @@ use hafleet_model::spec::Server;
 use serde::Deserialize;
 
 use super::keys::Keys;
-use crate::answer::{Address, AddressKind, Answer, Condition, Found, LeftOut};
+use crate::response::{Address, AddressKind, SourceResponse, Readiness, DiscoveredServer, SkippedItem};
 
 /// The maximum length of a zone name.
 const MAX_ZONE_BYTES: usize = 128;
 
 /// The JSON form of a server. Unknown fields are ignored, because other tools may add their own.
 #[derive(Debug, Default, Deserialize)]
-struct Written {
+struct ServerEntry {
     address: String,
     port: Option<u16>,
     weight: Option<u16>,
@@ -21,28 +21,28 @@ struct Written {
 }
 
 /// Parses the servers under `prefix`, which ends in a slash. Invalid keys are reported as skipped.
-pub(super) fn answer(prefix: &str, keys: &Keys) -> Answer {
-    let mut response = Answer::default();
-    for (name, value) in keys.below(prefix) {
-        match server(name, value) {
-            Ok(discovered) => response.found.push(discovered),
-            Err(reason) => response.left_out.push(LeftOut {
-                what: format!("{prefix}{}", String::from_utf8_lossy(name)),
-                why: reason,
+pub(super) fn parse_keys(prefix: &str, keys: &Keys) -> SourceResponse {
+    let mut response = SourceResponse::default();
+    for (name, value) in keys.under_prefix(prefix) {
+        match parse_server(name, value) {
+            Ok(discovered) => response.servers.push(discovered),
+            Err(reason) => response.skipped.push(SkippedItem {
+                name: format!("{prefix}{}", String::from_utf8_lossy(name)),
+                reason,
             }),
         }
     }
     response
 }
 
-fn server(name: &[u8], value: &[u8]) -> Result<Found, String> {
+fn parse_server(name: &[u8], value: &[u8]) -> Result<DiscoveredServer, String> {
     let name = std::str::from_utf8(name).map_err(|_| "key is not valid UTF-8".to_owned())?;
     if name.is_empty() || name.contains('/') {
         return Err("not a server key: put the server name directly after the prefix".to_owned());
     }
     let value = std::str::from_utf8(value).map_err(|_| "value is not valid UTF-8".to_owned())?;
     let value = value.trim();
-    let Written {
+    let ServerEntry {
         address,
         port,
         weight,
@@ -51,12 +51,12 @@ fn server(name: &[u8], value: &[u8]) -> Result<Found, String> {
         let invalid_json = |error| format!("invalid JSON: {error}");
         serde_json::from_str(value).map_err(invalid_json)?
     } else {
-        Written {
+        ServerEntry {
             address: value.to_owned(),
-            ..Written::default()
+            ..ServerEntry::default()
         }
     };
-    let (ip, address_port) = place(&address).map_err(|reason| {
+    let (ip, address_port) = parse_address(&address).map_err(|reason| {
         format!("{reason}, or JSON such as {{\"address\": \"192.0.2.7\", \"port\": 8080}}")
     })?;
     let port = port.or(address_port);
@@ -73,25 +73,25 @@ fn server(name: &[u8], value: &[u8]) -> Result<Found, String> {
         (1..=MAX_ZONE_BYTES).contains(&zone.len()) && zone.chars().all(|c| c.is_ascii_graphic())
     };
     if let Some(zone) = zone.as_ref().filter(|zone| !is_valid_zone(zone)) {
-        let zone = short(zone);
+        let zone = excerpt(zone);
         return Err(format!(
             "invalid zone {zone:?}: use printable ASCII without spaces"
         ));
     }
     let kind = AddressKind::Private;
-    Ok(Found {
+    Ok(DiscoveredServer {
         id: name.to_owned(),
         addresses: vec![Address { kind, ip }],
         port,
         weight,
         zone,
-        condition: Condition::InService,
+        readiness: Readiness::InService,
         labels: Default::default(),
     })
 }
 
 /// Parses an IP address with an optional port.
-pub(crate) fn place(text: &str) -> Result<(IpAddr, Option<u16>), String> {
+pub(crate) fn parse_address(text: &str) -> Result<(IpAddr, Option<u16>), String> {
     let with_port = |socket_addr: SocketAddr| (socket_addr.ip(), Some(socket_addr.port()));
     let unbracketed = text
         .strip_prefix('[')
@@ -101,13 +101,13 @@ pub(crate) fn place(text: &str) -> Result<(IpAddr, Option<u16>), String> {
     without_port.or_else(|_| text.parse().map(with_port)).map_err(|_| {
         format!(
             "{:?} is not an IP address with an optional port: use 192.0.2.7:8080 or [2001:db8::7]:8080",
-            short(text)
+            excerpt(text)
         )
     })
 }
 
 /// Truncates `text` for use in a message.
-pub(crate) fn short(text: &str) -> String {
+pub(crate) fn excerpt(text: &str) -> String {
     text.chars().take(80).collect()
 }
 

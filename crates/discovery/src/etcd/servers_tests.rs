@@ -4,43 +4,43 @@ use super::*;
 
 const PREFIX: &str = "/hafleet/prod/backends/web/";
 
-fn only(value: &str) -> Result<Found, String> {
+fn parse_value(value: &str) -> Result<DiscoveredServer, String> {
     let keys = Keys::from_iter([(format!("{PREFIX}a"), value)]);
-    let mut response = answer(PREFIX, &keys);
-    match (response.found.pop(), response.left_out.pop()) {
+    let mut response = parse_keys(PREFIX, &keys);
+    match (response.servers.pop(), response.skipped.pop()) {
         (Some(server), None) => Ok(server),
         (None, Some(skipped)) => {
-            assert_eq!(skipped.what, format!("{PREFIX}a"));
-            Err(skipped.why)
+            assert_eq!(skipped.name, format!("{PREFIX}a"));
+            Err(skipped.reason)
         }
         unexpected => panic!("{unexpected:?}"),
     }
 }
 
-fn place_of(value: &str) -> (String, Option<u16>) {
-    let server = only(value).unwrap();
+fn address_of(value: &str) -> (String, Option<u16>) {
+    let server = parse_value(value).unwrap();
     (server.addresses[0].ip.to_string(), server.port)
 }
 
 #[test]
 fn port_is_optional() {
-    assert_eq!(place_of("192.0.2.7:80"), ("192.0.2.7".into(), Some(80)));
-    assert_eq!(place_of(" 192.0.2.7\n"), ("192.0.2.7".into(), None));
+    assert_eq!(address_of("192.0.2.7:80"), ("192.0.2.7".into(), Some(80)));
+    assert_eq!(address_of(" 192.0.2.7\n"), ("192.0.2.7".into(), None));
     assert_eq!(
-        place_of("[2001:db8::7]:80"),
+        address_of("[2001:db8::7]:80"),
         ("2001:db8::7".into(), Some(80))
     );
-    assert_eq!(place_of("2001:db8::7"), ("2001:db8::7".into(), None));
-    assert_eq!(place_of("[2001:db8::7]"), ("2001:db8::7".into(), None));
+    assert_eq!(address_of("2001:db8::7"), ("2001:db8::7".into(), None));
+    assert_eq!(address_of("[2001:db8::7]"), ("2001:db8::7".into(), None));
 }
 
 #[test]
 fn json_sets_all_server_fields() {
     let value = r#"{"address":"192.0.2.7","port":80,"weight":0,"zone":"a","owner":"x"}"#;
-    let server = only(value).unwrap();
+    let server = parse_value(value).unwrap();
     assert_eq!((server.port, server.weight), (Some(80), Some(0)));
     assert_eq!(server.zone.as_deref(), Some("a"));
-    let (_, port) = place_of(r#"{"address":"192.0.2.7:81"}"#);
+    let (_, port) = address_of(r#"{"address":"192.0.2.7:81"}"#);
     assert_eq!(port, Some(81));
 }
 
@@ -57,7 +57,7 @@ fn invalid_values_are_skipped_with_a_reason() {
         (r#"{"address":"192.0.2.7","weight":257}"#, "weight 257"),
         (r#"{"address":"192.0.2.7","zone":"a b"}"#, "invalid zone"),
     ] {
-        let reason = only(value).unwrap_err();
+        let reason = parse_value(value).unwrap_err();
         assert!(reason.contains(fragment), "{value}: {reason}");
     }
 }
@@ -77,10 +77,10 @@ fn invalid_keys_do_not_affect_valid_keys() {
         b"/hafleet/prod/backends/webs/z".to_vec(),
         b"192.0.2.9:80".to_vec(),
     );
-    let response = answer(PREFIX, &Keys::from_iter([good, bad, nested, other]));
-    assert_eq!(response.found.len(), 1);
-    assert_eq!(response.found[0].id, "good");
-    assert_eq!(response.left_out.len(), 2);
+    let response = parse_keys(PREFIX, &Keys::from_iter([good, bad, nested, other]));
+    assert_eq!(response.servers.len(), 1);
+    assert_eq!(response.servers[0].id, "good");
+    assert_eq!(response.skipped.len(), 2);
 }
 
 proptest! {
@@ -93,12 +93,12 @@ proptest! {
             .iter()
             .map(|(key, value)| ([PREFIX.as_bytes(), key].concat(), value.clone()))
             .collect();
-        let response = answer(PREFIX, &keys);
-        prop_assert_eq!(response.found.len() + response.left_out.len(), pairs.len());
+        let response = parse_keys(PREFIX, &keys);
+        prop_assert_eq!(response.servers.len() + response.skipped.len(), pairs.len());
     }
 
     #[test]
     fn malformed_json_does_not_panic(value in r#"\{("address"|"port"|:|,|"1\.2\.3\.4"|[0-9]{1,6}|\}|"){0,12}"#) {
-        let _ = only(&value);
+        let _ = parse_value(&value);
     }
 }

@@ -10,7 +10,7 @@ use rustls::pki_types::{CertificateDer, PrivateKeyDer};
 use rustls::{ClientConfig, RootCertStore};
 use serde::Deserialize;
 
-use crate::answer::SourceError;
+use crate::response::SourceError;
 
 /// The `[etcd]` section of the agent configuration. It refers to secrets only by file name.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Deserialize)]
@@ -30,7 +30,7 @@ pub struct EtcdSettings {
 
 /// The contents of the files that [`EtcdSettings`] refers to.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub(super) struct Loaded {
+pub(super) struct EtcdCredentials {
     user: Option<(String, Confidential)>,
     ca: Option<Confidential>,
     identity: Option<(Confidential, Confidential)>,
@@ -46,24 +46,24 @@ impl EtcdSettings {
     }
 
     /// Reads the credential files.
-    pub(super) fn load(&self) -> Result<Loaded, SourceError> {
-        let user = both(
+    pub(super) fn load(&self) -> Result<EtcdCredentials, SourceError> {
+        let user = require_pair(
             ("username", self.username.as_ref()),
             ("password_file", self.password_file.as_ref()),
         )?;
         let user = user.map(|(name, file)| {
-            let text = read("password_file", file)?;
+            let text = read_secret("password_file", file)?;
             let password = text.expose().trim_end_matches(['\r', '\n']);
             Ok((name.clone(), Confidential::new(password)))
         });
-        let identity = both(
+        let identity = require_pair(
             ("certificate", self.certificate.as_ref()),
             ("key", self.key.as_ref()),
         )?;
         let identity = identity
-            .map(|(certificate, key)| Ok((read("certificate", certificate)?, read("key", key)?)));
-        let ca = self.ca.as_ref().map(|file| read("ca", file));
-        Ok(Loaded {
+            .map(|(certificate, key)| Ok((read_secret("certificate", certificate)?, read_secret("key", key)?)));
+        let ca = self.ca.as_ref().map(|file| read_secret("ca", file));
+        Ok(EtcdCredentials {
             user: user.transpose()?,
             ca: ca.transpose()?,
             identity: identity.transpose()?,
@@ -71,7 +71,7 @@ impl EtcdSettings {
     }
 }
 
-impl Loaded {
+impl EtcdCredentials {
     /// Returns whether endpoints without a URL scheme use TLS.
     pub(super) fn has_tls(&self) -> bool {
         self.ca.is_some()
@@ -84,7 +84,7 @@ impl Loaded {
     }
 
     /// Builds the TLS configuration for v2 requests, which do not use the etcd client.
-    pub(super) fn tls(&self) -> Result<ClientConfig, String> {
+    pub(super) fn tls_config(&self) -> Result<ClientConfig, String> {
         let mut roots = RootCertStore::empty();
         let ca = self.ca.as_ref().map_or("", |ca| ca.expose());
         for certificate in CertificateDer::pem_slice_iter(ca.as_bytes()) {
@@ -107,7 +107,7 @@ impl Loaded {
     }
 
     /// Returns the etcd client's options for connecting to `url`.
-    pub(super) fn options(
+    pub(super) fn connect_options(
         &self,
         url: &str,
         timeout: Duration,
@@ -136,7 +136,7 @@ impl Loaded {
 }
 
 /// Returns the values of two settings that must be set together, or `None` if neither is set.
-fn both<'a, A, B>(
+fn require_pair<'a, A, B>(
     (first_name, first): (&str, Option<&'a A>),
     (second_name, second): (&str, Option<&'a B>),
 ) -> Result<Option<(&'a A, &'a B)>, SourceError> {
@@ -150,7 +150,7 @@ fn both<'a, A, B>(
     Err(SourceError::unconfigured("etcd", reason))
 }
 
-fn read(setting: &str, file: &Path) -> Result<Confidential, SourceError> {
+fn read_secret(setting: &str, file: &Path) -> Result<Confidential, SourceError> {
     std::fs::read_to_string(file)
         .map(Confidential::new)
         .map_err(|error| {

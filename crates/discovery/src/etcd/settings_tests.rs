@@ -1,6 +1,6 @@
 use super::*;
 
-fn why(settings: &EtcdSettings) -> String {
+fn check_error(settings: &EtcdSettings) -> String {
     settings.check().unwrap_err().to_string()
 }
 
@@ -10,12 +10,12 @@ fn incomplete_pair_names_the_missing_setting() {
         username: Some("agent".into()),
         ..EtcdSettings::default()
     };
-    assert!(why(&user).contains("`password_file`"));
+    assert!(check_error(&user).contains("`password_file`"));
     let key = EtcdSettings {
         key: Some("/nowhere/key.pem".into()),
         ..EtcdSettings::default()
     };
-    assert!(why(&key).contains("`certificate`"));
+    assert!(check_error(&key).contains("`certificate`"));
 }
 
 #[test]
@@ -24,7 +24,7 @@ fn missing_file_error_names_the_setting() {
         ca: Some("/nowhere/ca.pem".into()),
         ..EtcdSettings::default()
     };
-    assert!(why(&settings).contains("`ca`: /nowhere/ca.pem"));
+    assert!(check_error(&settings).contains("`ca`: /nowhere/ca.pem"));
 }
 
 #[test]
@@ -44,6 +44,6 @@ fn password_excludes_trailing_newline() {
 
 #[test]
 fn tls_requires_a_ca() {
-    let error = Loaded::default().options("https://192.0.2.1:2379", Duration::from_secs(1));
+    let error = EtcdCredentials::default().connect_options("https://192.0.2.1:2379", Duration::from_secs(1));
     assert!(error.unwrap_err().to_string().contains("`ca`"));
 }

@@ -21,17 +21,17 @@ use rustls::{ClientConfig, RootCertStore};
 use serde::Deserialize;
 
 use super::keys::Keys;
-use super::settings::Loaded;
-use crate::answer::SourceError;
+use super::settings::EtcdCredentials;
+use crate::response::SourceError;
 
 /// The size limit of a response, which contains all keys.
-const MAX_BYTES: usize = 64 * 1024 * 1024;
+const MAX_RESPONSE_BYTES: usize = 64 * 1024 * 1024;
 /// Error codes of the v2 API (etcd, `etcdserver/api/v2error`).
 const KEY_NOT_FOUND: u32 = 100;
 const EVENT_INDEX_CLEARED: u32 = 401;
 
 /// The characters to percent-encode in a path (RFC 3986, section 2.3).
-const PATH: &AsciiSet = &NON_ALPHANUMERIC
+const PATH_ENCODE_SET: &AsciiSet = &NON_ALPHANUMERIC
     .remove(b'/')
     .remove(b'-')
     .remove(b'_')
@@ -39,16 +39,16 @@ const PATH: &AsciiSet = &NON_ALPHANUMERIC
     .remove(b'~');
 
 /// A v2 API client for one member.
-pub(super) struct Access {
+pub(super) struct V2Client {
     url: String,
     client: Client<HttpsConnector<HttpConnector>, Empty<Bytes>>,
-    login: Option<HeaderValue>,
+    authorization: Option<HeaderValue>,
 }
 
 /// The JSON body of a successful or failed request.
 #[derive(Debug, Deserialize)]
 #[serde(rename_all = "camelCase")]
-struct Answer {
+struct V2Response {
     node: Option<Node>,
     error_code: Option<u32>,
 }
@@ -64,11 +64,11 @@ struct Node {
     nodes: Vec<Node>,
 }
 
-impl Access {
-    pub(super) fn new(credentials: &Loaded, url: &str) -> Result<Self, SourceError> {
+impl V2Client {
+    pub(super) fn new(credentials: &EtcdCredentials, url: &str) -> Result<Self, SourceError> {
         let config_error = |reason: String| SourceError::unconfigured(url, reason);
         let tls = match url.starts_with("https://") {
-            true => credentials.tls().map_err(config_error)?,
+            true => credentials.tls_config().map_err(config_error)?,
             false => ClientConfig::builder()
                 .with_root_certificates(RootCertStore::empty())
                 .with_no_client_auth(),
@@ -87,7 +87,7 @@ impl Access {
             client: Client::builder(TokioExecutor::new())
                 .pool_max_idle_per_host(0)
                 .build(connector),
-            login: authorization
+            authorization: authorization
                 .transpose()
                 .map_err(|error| config_error(error.to_string()))?,
         })
@@ -95,13 +95,13 @@ impl Access {
 
     /// Reads all keys under `prefix` with a quorum read. Returns `None` if the member does not serve the v2 API.
     pub(super) async fn read(&self, prefix: &str) -> Result<Option<Keys>, SourceError> {
-        let Some(response) = self.ask(prefix, "recursive=true&quorum=true").await? else {
+        let Some(response) = self.get(prefix, "recursive=true&quorum=true").await? else {
             return Ok(None);
         };
         let status = response.status();
         let index = response.headers().get("x-etcd-index");
         let index = index.and_then(|index| index.to_str().ok()?.parse().ok());
-        let body = self.body(response).await?;
+        let body = self.read_body(response).await?;
         if status.is_server_error() {
             return Err(self.unreachable(format!("HTTP status {status}")));
         }
@@ -110,14 +110,14 @@ impl Access {
         };
         let mut values = BTreeMap::new();
         match body {
-            Answer {
+            V2Response {
                 node: Some(node), ..
             } => node.collect(&mut values),
-            Answer {
+            V2Response {
                 error_code: Some(KEY_NOT_FOUND),
                 ..
             } => {}
-            Answer { .. } => return Ok(None),
+            V2Response { .. } => return Ok(None),
         }
         Ok(Some(Keys::new(values, index)))
     }
@@ -125,14 +125,14 @@ impl Access {
     /// Waits for a change under `prefix` after `index`.
     pub(super) async fn changed(&self, prefix: &str, index: i64) -> Result<(), SourceError> {
         let query = format!("recursive=true&wait=true&waitIndex={}", index + 1);
-        let Some(response) = self.ask(prefix, &query).await? else {
+        let Some(response) = self.get(prefix, &query).await? else {
             return Err(self.unreachable("the member closed the watch".to_owned()));
         };
         let status = response.status();
         // The headers arrive immediately, and the body arrives with the change. An empty body means that the member
         // timed out the watch.
-        match self.body(response).await? {
-            Some(Answer {
+        match self.read_body(response).await? {
+            Some(V2Response {
                 error_code: None | Some(EVENT_INDEX_CLEARED),
                 ..
             }) => Ok(()),
@@ -146,15 +146,15 @@ impl Access {
     }
 
     /// Sends a GET request. Returns `None` if the member accepts the connection but does not respond over HTTP/1.1.
-    async fn ask(
+    async fn get(
         &self,
         prefix: &str,
         query: &str,
     ) -> Result<Option<Response<Incoming>>, SourceError> {
-        let path = escaped(prefix.trim_end_matches('/'));
+        let path = encode_path(prefix.trim_end_matches('/'));
         let url = self.url.trim_end_matches('/');
         let mut request = Request::get(format!("{url}/v2/keys{path}?{query}"));
-        if let Some(authorization) = &self.login {
+        if let Some(authorization) = &self.authorization {
             request = request.header(AUTHORIZATION, authorization);
         }
         let request = request.body(Empty::new());
@@ -167,8 +167,8 @@ impl Access {
     }
 
     /// Reads the body. Returns `None` if it is not a v2 API response.
-    async fn body(&self, response: Response<Incoming>) -> Result<Option<Answer>, SourceError> {
-        let body = Limited::new(response.into_body(), MAX_BYTES)
+    async fn read_body(&self, response: Response<Incoming>) -> Result<Option<V2Response>, SourceError> {
+        let body = Limited::new(response.into_body(), MAX_RESPONSE_BYTES)
             .collect()
             .await;
         let body =
@@ -189,12 +189,12 @@ impl Node {
 }
 
 /// Percent-encodes a key for use as a URL path.
-fn escaped(key: &str) -> String {
-    utf8_percent_encode(key, PATH).to_string()
+fn encode_path(key: &str) -> String {
+    utf8_percent_encode(key, PATH_ENCODE_SET).to_string()
 }
 
 /// Returns how long a watch may be idle before all keys are reread.
-pub(super) fn patience(interval: Duration) -> Duration {
+pub(super) fn refresh_delay(interval: Duration) -> Duration {
     interval.mul_f64(rand::random_range(0.9..1.0))
 }
 
@@ -207,12 +207,12 @@ mod tests {
         let text = r#"{"action":"get","node":{"key":"/s","dir":true,"nodes":[
             {"key":"/s/a","dir":true,"nodes":[{"key":"/s/a/port","value":"80","modifiedIndex":5}]},
             {"key":"/s/empty","dir":true},{"key":"/s/b","value":""}]}}"#;
-        let response: Answer = serde_json::from_str(text).unwrap();
+        let response: V2Response = serde_json::from_str(text).unwrap();
         let mut values = BTreeMap::new();
         response.node.unwrap().collect(&mut values);
         let keys = Keys::new(values, 7);
-        let pairs: Vec<_> = keys.below("/s/").collect();
+        let pairs: Vec<_> = keys.under_prefix("/s/").collect();
         assert_eq!(pairs, [(&b"a/port"[..], &b"80"[..]), (b"b", b"")]);
-        assert_eq!(escaped("/a b/ü?"), "/a%20b/%C3%BC%3F");
+        assert_eq!(encode_path("/a b/ü?"), "/a%20b/%C3%BC%3F");
     }
 }

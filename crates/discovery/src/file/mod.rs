@@ -1,6 +1,6 @@
 //! Discovers servers from a JSON file, which is reread after each change and once per interval.
 
-mod listed;
+mod server_list;
 pub(crate) mod watch;
 
 use std::io;
@@ -13,9 +13,9 @@ use tokio::io::AsyncReadExt;
 use tokio::time::{Instant, sleep_until, timeout};
 
 use self::watch::DirectoryWatch;
-use crate::answer::{Answer, SourceError};
-use crate::pauses::Pauses;
-use crate::source::{Answers, Source, SourceSettings};
+use crate::response::{SourceResponse, SourceError};
+use crate::schedule::PollSchedule;
+use crate::source::{ResponseSender, Source, SourceSettings};
 
 /// The maximum file size in bytes. It is enough for the maximum number of discovered servers.
 pub const MAX_SIZE: u64 = 16 * 1024 * 1024;
@@ -40,23 +40,23 @@ impl FileSource {
 #[async_trait]
 impl Source for FileSource {
     /// Reads the file indefinitely. A read that a directory event triggered is reported only if its result differs.
-    async fn follow(&self, sender: &Answers) {
-        let mut schedule = Pauses::new(self.settings.interval);
-        let mut watch = DirectoryWatch::of(&self.path);
+    async fn discover(&self, sender: &ResponseSender) {
+        let mut schedule = PollSchedule::new(self.settings.interval);
+        let mut watch = DirectoryWatch::for_file(&self.path);
         let mut last_result = None;
         let mut next_poll = Instant::now();
         let time_limit = self.settings.timeout.min(self.settings.interval);
         loop {
             watch.renew();
-            let result = read_within(&self.path, time_limit).await;
+            let result = read_with_timeout(&self.path, time_limit).await;
             if Instant::now() >= next_poll || last_result.as_ref() != Some(&result) {
                 next_poll = Instant::now()
                     + match result {
-                        Ok(_) => schedule.after_answer(),
+                        Ok(_) => schedule.after_response(),
                         Err(_) => schedule.after_error(),
                     };
                 last_result = Some(result.clone());
-                sender.put(result);
+                sender.send(result);
             }
             tokio::select! {
                 () = sleep_until(next_poll) => {}
@@ -66,43 +66,43 @@ impl Source for FileSource {
     }
 }
 
-async fn read_within(path: &Path, time_limit: Duration) -> Result<Answer, SourceError> {
+async fn read_with_timeout(path: &Path, time_limit: Duration) -> Result<SourceResponse, SourceError> {
     let result = timeout(time_limit, read(path)).await;
     result.unwrap_or_else(|_| {
         Err(SourceError::Unreachable {
-            what: name(path),
-            why: format!("reading timed out after {time_limit:?}"),
+            what: source_name(path),
+            reason: format!("reading timed out after {time_limit:?}"),
         })
     })
 }
 
 /// Reads the servers in the file. A missing file is an error, not an empty response.
-async fn read(path: &Path) -> Result<Answer, SourceError> {
+async fn read(path: &Path) -> Result<SourceResponse, SourceError> {
     if !path.is_absolute() {
         return Err(SourceError::Unconfigured {
-            what: name(path),
-            why: "use an absolute path".to_owned(),
+            what: source_name(path),
+            reason: "use an absolute path".to_owned(),
         });
     }
-    let content = content(path).await.map_err(|error| {
-        let (what, reason) = (name(path), error.to_string());
+    let content = read_content(path).await.map_err(|error| {
+        let (what, reason) = (source_name(path), error.to_string());
         if error.kind() == io::ErrorKind::PermissionDenied {
-            SourceError::Refused { what, why: reason }
+            SourceError::Denied { what, reason }
         } else {
-            SourceError::Unreachable { what, why: reason }
+            SourceError::Unreachable { what, reason }
         }
     })?;
-    let servers = listed::parse(&content).map_err(|error| SourceError::Malformed {
-        what: name(path),
-        why: error.to_string(),
+    let servers = server_list::parse(&content).map_err(|error| SourceError::Malformed {
+        what: source_name(path),
+        reason: error.to_string(),
     })?;
-    Ok(Answer {
-        found: servers,
-        ..Answer::default()
+    Ok(SourceResponse {
+        servers,
+        ..SourceResponse::default()
     })
 }
 
-async fn content(path: &Path) -> io::Result<Vec<u8>> {
+async fn read_content(path: &Path) -> io::Result<Vec<u8>> {
     // Check the file type first, because opening a FIFO blocks until it has a writer.
     if !tokio::fs::metadata(path).await?.is_file() {
         return Err(io::Error::other("not a regular file"));
@@ -117,6 +117,6 @@ async fn content(path: &Path) -> io::Result<Vec<u8>> {
     Ok(content)
 }
 
-fn name(path: &Path) -> String {
+fn source_name(path: &Path) -> String {
     format!("the file {}", path.display())
 }

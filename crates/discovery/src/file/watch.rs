@@ -14,13 +14,13 @@ use tokio::time::{Instant, timeout, timeout_at};
 use tracing::warn;
 
 /// How long the directory must be idle before a change is considered complete.
-const QUIET: Duration = Duration::from_millis(30);
+const DEBOUNCE_DELAY: Duration = Duration::from_millis(30);
 
 /// The longest wait for the directory to become idle.
-const NOISE: Duration = Duration::from_millis(300);
+const MAX_DEBOUNCE_DELAY: Duration = Duration::from_millis(300);
 
 /// The device and inode numbers of a directory.
-type Identity = (u64, u64);
+type DirectoryId = (u64, u64);
 
 /// A watch on the directory that contains a file.
 ///
@@ -30,33 +30,33 @@ type Identity = (u64, u64);
 pub struct DirectoryWatch {
     directory: PathBuf,
     signals: Arc<Signals>,
-    watched: Option<(Identity, RecommendedWatcher)>,
-    failed: bool,
+    watched: Option<(DirectoryId, RecommendedWatcher)>,
+    has_logged_failure: bool,
 }
 
 #[derive(Debug, Default)]
 struct Signals {
     changed: Notify,
     /// Whether the watch must be recreated, because the directory was removed or the watcher failed.
-    lost: AtomicBool,
+    is_lost: AtomicBool,
 }
 
 impl DirectoryWatch {
     /// Creates a watch for the parent directory of `file`. It is inactive until [`renew`](Self::renew) is called.
-    pub fn of(file: &Path) -> Self {
+    pub fn for_file(file: &Path) -> Self {
         Self {
             directory: file.parent().unwrap_or(file).to_owned(),
             signals: Arc::default(),
             watched: None,
-            failed: false,
+            has_logged_failure: false,
         }
     }
 
     /// Recreates the watch if it was lost or the path now refers to another directory. Call this before reading the
     /// file.
     pub fn renew(&mut self) {
-        let current_id = identity(&self.directory);
-        let is_lost = self.signals.lost.swap(false, Ordering::SeqCst);
+        let current_id = directory_id(&self.directory);
+        let is_lost = self.signals.is_lost.swap(false, Ordering::SeqCst);
         let watched_id = self.watched.as_ref().map(|(id, _)| *id);
         if !is_lost && watched_id == current_id {
             return;
@@ -66,12 +66,12 @@ impl DirectoryWatch {
         match watch(&self.directory, &self.signals) {
             Ok(watcher) => {
                 self.watched = Some((id, watcher));
-                self.failed = false;
+                self.has_logged_failure = false;
             }
-            Err(error) if !self.failed => {
+            Err(error) if !self.has_logged_failure => {
                 let directory = self.directory.display();
                 warn!(%error, "cannot watch {directory}; falling back to polling");
-                self.failed = true;
+                self.has_logged_failure = true;
             }
             Err(_) => {}
         }
@@ -82,9 +82,9 @@ impl DirectoryWatch {
     /// A change that happens while no task is waiting is reported by the next call.
     pub async fn changed(&self) {
         self.signals.changed.notified().await;
-        let deadline = Instant::now() + NOISE;
+        let deadline = Instant::now() + MAX_DEBOUNCE_DELAY;
         let idle = async {
-            while timeout(QUIET, self.signals.changed.notified())
+            while timeout(DEBOUNCE_DELAY, self.signals.changed.notified())
                 .await
                 .is_ok()
             {}
@@ -94,7 +94,7 @@ impl DirectoryWatch {
     }
 }
 
-fn identity(directory: &Path) -> Option<Identity> {
+fn directory_id(directory: &Path) -> Option<DirectoryId> {
     let metadata = std::fs::metadata(directory).ok()?;
     Some((metadata.dev(), metadata.ino()))
 }
@@ -105,10 +105,10 @@ fn watch(directory: &Path, signals: &Arc<Signals>) -> notify::Result<Recommended
         match &event {
             Ok(event) if !is_change(event.kind) => return,
             Ok(event) if event.kind.is_remove() && event.paths.contains(&watched) => {
-                signals.lost.store(true, Ordering::SeqCst);
+                signals.is_lost.store(true, Ordering::SeqCst);
             }
             Ok(_) => {}
-            Err(_) => signals.lost.store(true, Ordering::SeqCst),
+            Err(_) => signals.is_lost.store(true, Ordering::SeqCst),
         }
         signals.changed.notify_one();
     })?;

@@ -2,9 +2,9 @@
 
 use std::collections::BTreeMap;
 
-use crate::answer::LeftOut;
+use crate::response::SkippedItem;
 use crate::etcd::Keys;
-use crate::etcd::servers::short;
+use crate::etcd::servers::excerpt;
 
 /// The kind of a service. The order of the variants decides which service wins a name conflict.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
@@ -17,17 +17,17 @@ pub(super) enum Section {
 
 impl Section {
     /// Returns the key segment that follows the prefix.
-    pub(super) fn folder(self) -> &'static str {
+    pub(super) fn key_segment(self) -> &'static str {
         match self {
             Self::Http => "services",
             Self::Tcp => "tcp-services",
         }
     }
 
-    fn of(segment: &str) -> Option<Self> {
+    fn from_key_segment(segment: &str) -> Option<Self> {
         [Self::Http, Self::Tcp]
             .into_iter()
-            .find(|section| section.folder() == segment)
+            .find(|section| section.key_segment() == segment)
     }
 
     fn fields(self) -> &'static [&'static str] {
@@ -40,14 +40,14 @@ impl Section {
 
 /// The unparsed keys of one service.
 #[derive(Debug)]
-pub(super) struct Raw<'a> {
+pub(super) struct RawService<'a> {
     pub(super) section: Section,
     pub(super) name: &'a str,
     fields: BTreeMap<&'a str, &'a str>,
     pub(super) upstreams: BTreeMap<&'a str, &'a str>,
 }
 
-impl<'a> Raw<'a> {
+impl<'a> RawService<'a> {
     /// Returns the trimmed value of `key`, or `None` if it is missing or empty.
     pub(super) fn field(&self, key: &str) -> Option<&'a str> {
         self.fields
@@ -60,48 +60,48 @@ impl<'a> Raw<'a> {
 /// All services, ordered by section and name, and the invalid keys.
 #[derive(Debug)]
 pub(super) struct Layout<'a> {
-    pub(super) services: Vec<Raw<'a>>,
-    pub(super) left_out: Vec<LeftOut>,
+    pub(super) services: Vec<RawService<'a>>,
+    pub(super) skipped: Vec<SkippedItem>,
 }
 
 impl<'a> Layout<'a> {
     /// Groups the `keys` under `prefix`. Keys outside the two service sections are ignored.
-    pub(super) fn read(prefix: &'a str, keys: &'a Keys) -> Self {
-        let mut services: BTreeMap<(Section, &str), Raw<'_>> = BTreeMap::new();
+    pub(super) fn from_keys(prefix: &'a str, keys: &'a Keys) -> Self {
+        let mut services: BTreeMap<(Section, &str), RawService<'_>> = BTreeMap::new();
         let mut skipped = Vec::new();
-        for (key, value) in keys.below(prefix) {
+        for (key, value) in keys.under_prefix(prefix) {
             let (Ok(key), value) = (std::str::from_utf8(key), std::str::from_utf8(value)) else {
                 let full_key = format!("{prefix}{}", String::from_utf8_lossy(key));
                 let reason = "key is not valid UTF-8".to_owned();
-                skipped.push(LeftOut { what: full_key, why: reason });
+                skipped.push(SkippedItem { name: full_key, reason });
                 continue;
             };
             let mut parts = key.splitn(3, '/');
-            let section = parts.next().and_then(Section::of);
+            let section = parts.next().and_then(Section::from_key_segment);
             let (Some(section), Some(name), Some(field)) = (section, parts.next(), parts.next())
             else {
                 continue;
             };
-            let raw = services.entry((section, name)).or_insert_with(|| Raw {
+            let raw = services.entry((section, name)).or_insert_with(|| RawService {
                 section,
                 name,
                 fields: BTreeMap::new(),
                 upstreams: BTreeMap::new(),
             });
-            if let Err(reason) = enter(raw, field, value) {
+            if let Err(reason) = insert_field(raw, field, value) {
                 let full_key = format!("{prefix}{key}");
-                skipped.push(LeftOut { what: full_key, why: reason });
+                skipped.push(SkippedItem { name: full_key, reason });
             }
         }
         Self {
             services: services.into_values().collect(),
-            left_out: skipped,
+            skipped,
         }
     }
 }
 
-fn enter<'a>(
-    raw: &mut Raw<'a>,
+fn insert_field<'a>(
+    raw: &mut RawService<'a>,
     field: &'a str,
     value: Result<&'a str, std::str::Utf8Error>,
 ) -> Result<(), String> {
@@ -117,7 +117,7 @@ fn enter<'a>(
             let valid_fields = valid_fields.join(", ");
             return Err(format!(
                 "unknown service key {:?}: expected {valid_fields} or upstreams/<name>",
-                short(field)
+                excerpt(field)
             ));
         }
     };

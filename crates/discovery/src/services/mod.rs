@@ -11,46 +11,46 @@
 //! An invalid service is skipped and reported with all of its errors. It does not affect other services.
 
 mod layout;
-mod reading;
+mod parser;
 mod values;
 
 use std::collections::BTreeMap;
 
 use hafleet_model::endpoints::{Service, ServiceKind};
 
-use crate::answer::{Answer, LeftOut};
+use crate::response::{SourceResponse, SkippedItem};
 use crate::etcd::Keys;
 
-pub use reading::Certificates;
+pub use parser::CertificateStore;
 
 use layout::Layout;
-use reading::Reading;
+use parser::ServiceParser;
 
 /// Parses the services under `prefix`, which ends in a slash.
-pub fn answer(prefix: &str, keys: &Keys, certificates: &dyn Certificates) -> Answer {
-    let Layout { services, left_out: skipped } = Layout::read(prefix, keys);
-    let mut response = Answer {
-        left_out: skipped,
-        ..Answer::default()
+pub fn parse_keys(prefix: &str, keys: &Keys, certificates: &dyn CertificateStore) -> SourceResponse {
+    let Layout { services, skipped } = Layout::from_keys(prefix, keys);
+    let mut response = SourceResponse {
+        skipped,
+        ..SourceResponse::default()
     };
-    let mut claims = Taken::default();
+    let mut claims = Claims::default();
     for raw in &services {
-        let service_key = format!("{prefix}{}/{}", raw.section.folder(), raw.name);
-        let result = Reading::of(raw, certificates).and_then(|parsed| {
-            claims.take(&parsed.service)?;
+        let service_key = format!("{prefix}{}/{}", raw.section.key_segment(), raw.name);
+        let result = ServiceParser::parse(raw, certificates).and_then(|parsed| {
+            claims.claim(&parsed.service)?;
             Ok(parsed)
         });
         match result {
             Ok(parsed) => {
                 response.services.push(parsed.service);
                 response.certificates.extend(parsed.certificate);
-                let warnings = parsed.notes.into_iter();
-                response.left_out.extend(warnings.map(|(key, reason)| LeftOut {
-                    what: format!("{service_key}/{key}"),
-                    why: reason,
+                let warnings = parsed.warnings.into_iter();
+                response.skipped.extend(warnings.map(|(key, reason)| SkippedItem {
+                    name: format!("{service_key}/{key}"),
+                    reason,
                 }));
             }
-            Err(reason) => response.left_out.push(LeftOut { what: service_key, why: reason }),
+            Err(reason) => response.skipped.push(SkippedItem { name: service_key, reason }),
         }
     }
     response
@@ -58,15 +58,15 @@ pub fn answer(prefix: &str, keys: &Keys, certificates: &dyn Certificates) -> Ans
 
 /// The names, ports and routes that earlier services have claimed.
 #[derive(Debug, Default)]
-struct Taken {
+struct Claims {
     names: BTreeMap<String, &'static str>,
     ports: BTreeMap<u16, String>,
-    places: BTreeMap<(Option<String>, String), String>,
+    routes: BTreeMap<(Option<String>, String), String>,
 }
 
-impl Taken {
+impl Claims {
     /// Claims the name and the port or route of `service`, or reports the conflicting service.
-    fn take(&mut self, service: &Service) -> Result<(), String> {
+    fn claim(&mut self, service: &Service) -> Result<(), String> {
         let name = &service.name;
         if let Some(kind) = self.names.get(name) {
             return Err(format!("{kind} has the same name: rename one of them"));
@@ -80,12 +80,12 @@ impl Taken {
                 // A trailing slash does not change which paths a prefix matches.
                 let path = path_prefix.as_deref().unwrap_or_default();
                 let path = path.trim_end_matches('/').to_owned();
-                if let Some(other) = self.places.get(&(domain.clone(), path.clone())) {
+                if let Some(other) = self.routes.get(&(domain.clone(), path.clone())) {
                     return Err(format!(
                         "service {other:?} has the same `domain` and `url_beg`: change one of them"
                     ));
                 }
-                self.places.insert((domain.clone(), path), name.clone());
+                self.routes.insert((domain.clone(), path), name.clone());
                 "an HTTP service"
             }
             ServiceKind::Tcp { external_port } => {

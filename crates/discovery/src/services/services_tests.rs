@@ -8,45 +8,45 @@ const PREFIX: &str = "/haproxy-prod/";
 
 /// A store that accepts PEMs containing `good`, and has `www.pem` and the certificate of the service `held`.
 #[derive(Debug)]
-struct Fleet;
+struct FakeStore;
 
-impl Certificates for Fleet {
-    fn read(&self, pem: &Confidential) -> Result<Confidential, String> {
+impl CertificateStore for FakeStore {
+    fn validate(&self, pem: &Confidential) -> Result<Confidential, String> {
         let is_good = pem.expose().contains("good");
         is_good
             .then(|| Confidential::new("in order"))
             .ok_or_else(|| "missing private key".to_owned())
     }
 
-    fn has(&self, name: &CertificateName) -> bool {
+    fn contains(&self, name: &CertificateName) -> bool {
         ["www.pem", "etcd-held.pem"].contains(&name.as_str())
     }
 }
 
-fn read(pairs: &[(&str, &str)]) -> Answer {
+fn parse_pairs(pairs: &[(&str, &str)]) -> SourceResponse {
     let keys = pairs
         .iter()
         .map(|(key, value)| (format!("{PREFIX}{key}"), *value));
-    answer(PREFIX, &keys.collect(), &Fleet)
+    parse_keys(PREFIX, &keys.collect(), &FakeStore)
 }
 
-fn names(response: &Answer) -> Vec<&str> {
+fn names(response: &SourceResponse) -> Vec<&str> {
     let services = response.services.iter();
     services.map(|service| service.name.as_str()).collect()
 }
 
-fn why<'a>(response: &'a Answer, key: &str) -> &'a str {
+fn skip_reason<'a>(response: &'a SourceResponse, key: &str) -> &'a str {
     let key = format!("{PREFIX}{key}");
-    let mut skipped = response.left_out.iter();
-    skipped.find(|item| item.what == key).map_or_else(
+    let mut skipped = response.skipped.iter();
+    skipped.find(|item| item.name == key).map_or_else(
         || panic!("{key} was not skipped: {response:?}"),
-        |item| item.why.as_str(),
+        |item| item.reason.as_str(),
     )
 }
 
 #[test]
 fn parses_all_fields_of_http_and_tcp_services() {
-    let response = read(&[
+    let response = parse_pairs(&[
         ("services/shop/domain", "Shop.Test.\n"),
         ("services/shop/url_beg", "/cart"),
         ("services/shop/port", " 8080 "),
@@ -58,7 +58,7 @@ fn parses_all_fields_of_http_and_tcp_services() {
         ("tcp-services/db/upstreams/a", "192.0.2.7"),
         ("config/maxconn", "5"),
     ]);
-    assert_eq!(response.left_out, []);
+    assert_eq!(response.skipped, []);
     let shop = Service {
         name: "shop".into(),
         port: 8080,
@@ -84,7 +84,7 @@ fn parses_all_fields_of_http_and_tcp_services() {
 
 #[test]
 fn invalid_services_are_skipped_with_all_their_errors() {
-    let response = read(&[
+    let response = parse_pairs(&[
         ("services/empty/url_beg", ""),
         ("services/good/url_beg", "/good"),
         ("services/good/port", "80"),
@@ -98,20 +98,20 @@ fn invalid_services_are_skipped_with_all_their_errors() {
     ]);
     assert_eq!(names(&response), ["good"]);
     for fragment in ["`port` is missing", "neither `domain` nor `url_beg`"] {
-        assert!(why(&response, "services/empty").contains(fragment));
+        assert!(skip_reason(&response, "services/empty").contains(fragment));
     }
     for fragment in ["`domain`: ", "`url_beg`: ", "`port`: ", "`balance`: "] {
-        assert!(why(&response, "services/wrong").contains(fragment));
+        assert!(skip_reason(&response, "services/wrong").contains(fragment));
     }
-    assert!(why(&response, "services/no name").contains("not a valid HAProxy name"));
+    assert!(skip_reason(&response, "services/no name").contains("not a valid HAProxy name"));
     for fragment in ["`internal_port` is missing", "`external_port`: "] {
-        assert!(why(&response, "tcp-services/half").contains(fragment));
+        assert!(skip_reason(&response, "tcp-services/half").contains(fragment));
     }
 }
 
 #[test]
 fn invalid_keys_are_skipped_but_the_service_is_kept() {
-    let response = read(&[
+    let response = parse_pairs(&[
         ("services/shop/domain", "shop.test"),
         ("services/shop/port", "80"),
         ("services/shop/certs", "x"),
@@ -120,19 +120,19 @@ fn invalid_keys_are_skipped_but_the_service_is_kept() {
     ]);
     assert_eq!(names(&response), ["shop"]);
     assert_eq!(response.services[0].upstreams, [([192, 0, 2, 7], 80).into()]);
-    assert!(why(&response, "services/shop/certs").contains("unknown service key"));
-    assert!(why(&response, "services/shop/upstreams/b").contains("not an IP address"));
+    assert!(skip_reason(&response, "services/shop/certs").contains("unknown service key"));
+    assert!(skip_reason(&response, "services/shop/upstreams/b").contains("not an IP address"));
 }
 
 #[test]
 fn service_with_only_invalid_upstreams_does_not_fall_back_to_dns() {
-    let response = read(&[
+    let response = parse_pairs(&[
         ("services/shop/domain", "shop.test"),
         ("services/shop/port", "80"),
         ("services/shop/upstreams/a", "nowhere"),
     ]);
     assert!(response.services.is_empty());
-    assert!(why(&response, "services/shop").contains("all `upstreams` are invalid"));
+    assert!(skip_reason(&response, "services/shop").contains("all `upstreams` are invalid"));
 }
 
 #[test]
@@ -151,19 +151,19 @@ fn certificates_are_validated() {
         .into_iter()
         .zip([good.as_str(), &bad, &bad, "unknown.pem"])
         .flat_map(|(name, cert)| service(name, cert));
-    let response = answer(PREFIX, &keys.collect(), &Fleet);
+    let response = parse_keys(PREFIX, &keys.collect(), &FakeStore);
     assert_eq!(names(&response), ["a:b", "held"]);
     let certificates: Vec<_> = response.certificates.iter().collect();
     let name = CertificateName::new("etcd-a@b.pem").unwrap();
     assert_eq!(certificates, [(&name, &Confidential::new("in order"))]);
-    assert!(why(&response, "services/broken").contains("`cert`: missing private key"));
-    assert!(why(&response, "services/held/cert").contains("keeping the previous certificate"));
-    assert!(why(&response, "services/other").contains("no certificate unknown.pem"));
+    assert!(skip_reason(&response, "services/broken").contains("`cert`: missing private key"));
+    assert!(skip_reason(&response, "services/held/cert").contains("keeping the previous certificate"));
+    assert!(skip_reason(&response, "services/other").contains("no certificate unknown.pem"));
 }
 
 #[test]
 fn first_service_by_name_wins_a_conflict() {
-    let response = read(&[
+    let response = parse_pairs(&[
         ("services/a/url_beg", "/x/"),
         ("services/a/port", "80"),
         ("services/b/url_beg", "/x"),
@@ -176,9 +176,9 @@ fn first_service_by_name_wins_a_conflict() {
         ("tcp-services/d/internal_port", "81"),
     ]);
     assert_eq!(names(&response), ["a", "c"]);
-    assert!(why(&response, "services/b").contains("\"a\""));
-    assert!(why(&response, "tcp-services/a").contains("an HTTP service has the same name"));
-    assert!(why(&response, "tcp-services/d").contains("\"c\""));
+    assert!(skip_reason(&response, "services/b").contains("\"a\""));
+    assert!(skip_reason(&response, "tcp-services/a").contains("an HTTP service has the same name"));
+    assert!(skip_reason(&response, "tcp-services/d").contains("\"c\""));
 }
 
 #[test]
@@ -208,7 +208,7 @@ fn accepts_only_valid_balance_algorithms() {
     assert!(values::tcp_balance("uri").is_err());
 }
 
-fn part() -> impl Strategy<Value = String> {
+fn key_segment() -> impl Strategy<Value = String> {
     prop_oneof![
         Just("services".to_owned()),
         Just("tcp-services".to_owned()),
@@ -224,17 +224,17 @@ fn part() -> impl Strategy<Value = String> {
 proptest! {
     #[test]
     fn arbitrary_keys_do_not_panic(
-        pairs in prop::collection::vec((prop::collection::vec(part(), 0..5), any::<Vec<u8>>()), 0..12)
+        pairs in prop::collection::vec((prop::collection::vec(key_segment(), 0..5), any::<Vec<u8>>()), 0..12)
     ) {
         let keys = pairs
             .into_iter()
             .map(|(parts, value)| (format!("{PREFIX}{}", parts.join("/")), value));
-        let _ = answer(PREFIX, &keys.collect(), &Fleet);
+        let _ = parse_keys(PREFIX, &keys.collect(), &FakeStore);
     }
 
     #[test]
     fn accepted_service_has_a_valid_route(domain in any::<String>(), path in any::<String>(), port in any::<String>()) {
-        let response = read(&[
+        let response = parse_pairs(&[
             ("services/a/domain", &domain),
             ("services/a/url_beg", &path),
             ("services/a/port", &port),

@@ -2,7 +2,7 @@
 
 use std::net::SocketAddr;
 
-use crate::etcd::servers::{place, short};
+use crate::etcd::servers::{parse_address, excerpt};
 
 /// The maximum length of a domain name (RFC 1035, section 2.3.4).
 const MAX_DOMAIN_BYTES: usize = 253;
@@ -32,14 +32,14 @@ pub(super) fn name(text: &str) -> Result<(), String> {
     Err(format!(
         "{:?} is not a valid HAProxy name: use 1 to {MAX_NAME_BYTES} characters from A-Z, a-z, 0-9, \
          '-', '_', '.' and ':'",
-        short(text)
+        excerpt(text)
     ))
 }
 
 /// Parses a nonzero TCP port.
 pub(super) fn port(text: &str) -> Result<u16, String> {
     let port = text.parse().ok().filter(|port| *port > 0);
-    port.ok_or_else(|| format!("invalid port {:?}: use 1 to 65535", short(text)))
+    port.ok_or_else(|| format!("invalid port {:?}: use 1 to 65535", excerpt(text)))
 }
 
 /// Parses a hostname and converts it to lower case. `*.example.com` matches all subdomains.
@@ -54,7 +54,7 @@ pub(super) fn domain(text: &str) -> Result<String, String> {
     }
     Err(format!(
         "invalid hostname {:?}: use a single name without a port, such as www.example.com or *.example.com",
-        short(text)
+        excerpt(text)
     ))
 }
 
@@ -66,7 +66,7 @@ pub(super) fn path(text: &str) -> Result<String, String> {
     }
     Err(format!(
         "invalid path {:?}: it must start with / and contain no spaces, ? or #",
-        short(text)
+        excerpt(text)
     ))
 }
 
@@ -101,7 +101,7 @@ pub(super) fn http_balance(text: &str) -> Result<String, String> {
     }
     Err(format!(
         "invalid algorithm {:?}: use one of {}, uri, uri depth <n>, url_param <name>, hdr(<name>)",
-        short(text),
+        excerpt(text),
         PLAIN_ALGORITHMS.join(", ")
     ))
 }
@@ -113,14 +113,14 @@ pub(super) fn tcp_balance(text: &str) -> Result<String, String> {
     }
     Err(format!(
         "invalid TCP algorithm {:?}: use one of {}",
-        short(text),
+        excerpt(text),
         PLAIN_ALGORITHMS.join(", ")
     ))
 }
 
 /// Parses an upstream address. `default_port` applies if the value has no port.
 pub(super) fn upstream(text: &str, default_port: u16) -> Result<SocketAddr, String> {
-    match place(text.trim())? {
+    match parse_address(text.trim())? {
         (_, Some(0)) => Err("invalid port 0: use 1 to 65535".to_owned()),
         (ip, explicit_port) => Ok(SocketAddr::new(ip, explicit_port.unwrap_or(default_port))),
     }

@@ -4,11 +4,11 @@ use std::io::Write;
 use std::time::Duration;
 
 use async_trait::async_trait;
-use hafleet_discovery::{Answer, Found, Source, SourceSettings};
+use hafleet_discovery::{SourceResponse, DiscoveredServer, Source, SourceSettings};
 use tokio::time::{Instant, sleep};
 
 /// How long a test waits for an expected event. It allows for a busy machine.
-pub(crate) const DEADLINE: Duration = Duration::from_secs(60);
+pub(crate) const WAIT_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Short timings that keep the tests fast.
 pub(crate) const SETTINGS: SourceSettings = SourceSettings {
@@ -24,10 +24,10 @@ pub(crate) trait Fixture: Sized {
     const NAME: &'static str;
 
     /// The source's YAML in a spec. It must result in servers that have a port.
-    const SOURCE: &'static str;
+    const SOURCE_YAML: &'static str;
 
     /// The number of servers in tests of large responses.
-    const MANY: u8 = 12;
+    const LARGE_SERVER_COUNT: u8 = 12;
 
     /// Starts a provider without servers, or returns the reason why this machine cannot run it.
     async fn start() -> Result<Self, String>;
@@ -45,22 +45,22 @@ pub(crate) trait Fixture: Sized {
     async fn remove(&mut self, number: u8);
 
     /// Makes the provider unavailable, without losing its servers.
-    async fn break_down(&mut self);
+    async fn start_outage(&mut self);
 
     /// Makes the provider available again.
-    async fn mend(&mut self);
+    async fn recover(&mut self);
 
     /// Breaks all watches and connections, without losing servers.
     async fn interrupt(&mut self);
 
     /// Returns the number of a discovered server.
-    fn number(server: &Found) -> u8 {
-        numbered(&server.id)
+    fn number(server: &DiscoveredServer) -> u8 {
+        parse_server_number(&server.id)
     }
 
     /// Returns the sorted numbers of all servers in `response`.
-    fn numbers(response: &Answer) -> Vec<u8> {
-        let mut numbers: Vec<_> = response.found.iter().map(Self::number).collect();
+    fn numbers(response: &SourceResponse) -> Vec<u8> {
+        let mut numbers: Vec<_> = response.servers.iter().map(Self::number).collect();
         numbers.sort_unstable();
         numbers
     }
@@ -79,15 +79,15 @@ pub(crate) async fn start<W: Fixture>() -> Option<W> {
 }
 
 /// Parses the number in a name that starts like `server-7`.
-pub(crate) fn numbered(name: &str) -> u8 {
+pub(crate) fn parse_server_number(name: &str) -> u8 {
     let digits = name.strip_prefix("server-").unwrap_or_default();
     let end = digits.find(|c: char| !c.is_ascii_digit());
     digits[..end.unwrap_or(digits.len())].parse().unwrap()
 }
 
 /// Polls `condition` until it is true, and panics on timeout.
-pub(crate) async fn until(description: &str, mut condition: impl AsyncFnMut() -> bool) {
-    let deadline = Instant::now() + DEADLINE;
+pub(crate) async fn wait_until(description: &str, mut condition: impl AsyncFnMut() -> bool) {
+    let deadline = Instant::now() + WAIT_TIMEOUT;
     while !condition().await {
         assert!(Instant::now() < deadline, "timed out waiting for {description}");
         sleep(Duration::from_millis(20)).await;

@@ -2,8 +2,8 @@
 
 use std::thread;
 
-use crate::backend::expect_no_agent;
-use crate::watcher::{SourceWatcher, has};
+use crate::backend::assert_agent_port_is_rejected;
+use crate::watcher::{SourceWatcher, has_servers};
 use crate::fixture::{SETTINGS, Fixture, start};
 use crate::fixtures::{DnsFixture, DockerFixture, Ec2Fixture, EtcdFixture, FileFixture};
 
@@ -55,28 +55,28 @@ contract!(
 async fn first_response_is_complete<W: Fixture>(mut fixture: W) {
     fixture.add(1).await;
     fixture.add(2).await;
-    let mut watcher = SourceWatcher::of(&fixture);
+    let mut watcher = SourceWatcher::for_fixture(&fixture);
     let first = watcher.next().await;
     assert_eq!(first.count, 1);
-    assert!(has::<W>(&first, &[1, 2]), "{first:?}");
+    assert!(has_servers::<W>(&first, &[1, 2]), "{first:?}");
     watcher.stop().await;
 }
 
 async fn empty_result_is_not_an_error<W: Fixture>(mut fixture: W) {
     fixture.add(1).await;
     fixture.remove(1).await;
-    let mut watcher = SourceWatcher::of(&fixture);
+    let mut watcher = SourceWatcher::for_fixture(&fixture);
     let first = watcher.next().await;
-    assert!(has::<W>(&first, &[]), "{first:?}");
+    assert!(has_servers::<W>(&first, &[]), "{first:?}");
     watcher.stop().await;
 }
 
 async fn detects_added_and_changed_servers<W: Fixture>(mut fixture: W) {
     fixture.add(1).await;
-    let mut watcher = SourceWatcher::of(&fixture);
-    watcher.until_numbers::<W>(&[1]).await;
+    let mut watcher = SourceWatcher::for_fixture(&fixture);
+    watcher.wait_for_servers::<W>(&[1]).await;
     fixture.add(2).await;
-    let before = watcher.until_numbers::<W>(&[1, 2]).await;
+    let before = watcher.wait_for_servers::<W>(&[1, 2]).await;
     fixture.change(1).await;
     let find_server = |servers: &[_], number| {
         servers
@@ -84,11 +84,11 @@ async fn detects_added_and_changed_servers<W: Fixture>(mut fixture: W) {
             .find(|server| W::number(server) == number)
             .cloned()
     };
-    let changed = watcher.until(|update| {
-        let servers = update.result.as_ref().map(|response| response.found.as_slice());
-        has::<W>(update, &[1, 2]) && find_server(servers.unwrap(), 1) != find_server(&before, 1)
+    let changed = watcher.wait_for(|update| {
+        let servers = update.result.as_ref().map(|response| response.servers.as_slice());
+        has_servers::<W>(update, &[1, 2]) && find_server(servers.unwrap(), 1) != find_server(&before, 1)
     });
-    let after = changed.await.result.unwrap().found;
+    let after = changed.await.result.unwrap().servers;
     assert_eq!(find_server(&after, 2), find_server(&before, 2));
     watcher.stop().await;
 }
@@ -96,79 +96,79 @@ async fn detects_added_and_changed_servers<W: Fixture>(mut fixture: W) {
 async fn detects_removed_servers<W: Fixture>(mut fixture: W) {
     fixture.add(1).await;
     fixture.add(2).await;
-    let mut watcher = SourceWatcher::of(&fixture);
-    watcher.until_numbers::<W>(&[1, 2]).await;
+    let mut watcher = SourceWatcher::for_fixture(&fixture);
+    watcher.wait_for_servers::<W>(&[1, 2]).await;
     fixture.remove(1).await;
-    watcher.until_numbers::<W>(&[2]).await;
+    watcher.wait_for_servers::<W>(&[2]).await;
     fixture.remove(2).await;
-    watcher.until_numbers::<W>(&[]).await;
+    watcher.wait_for_servers::<W>(&[]).await;
     watcher.stop().await;
 }
 
 async fn reports_an_outage_and_recovers<W: Fixture>(mut fixture: W) {
     fixture.add(1).await;
-    let mut watcher = SourceWatcher::of(&fixture);
-    watcher.until_numbers::<W>(&[1]).await;
-    fixture.break_down().await;
-    watcher.until_error().await;
+    let mut watcher = SourceWatcher::for_fixture(&fixture);
+    watcher.wait_for_servers::<W>(&[1]).await;
+    fixture.start_outage().await;
+    watcher.wait_for_error().await;
     for _ in 0..3 {
         let update = watcher.next().await;
         assert!(update.result.is_err(), "{update:?}");
     }
-    fixture.mend().await;
-    watcher.until_numbers::<W>(&[1]).await;
+    fixture.recover().await;
+    watcher.wait_for_servers::<W>(&[1]).await;
     fixture.add(2).await;
-    watcher.until_numbers::<W>(&[1, 2]).await;
+    watcher.wait_for_servers::<W>(&[1, 2]).await;
     watcher.stop().await;
 }
 
 async fn reports_an_outage_at_startup<W: Fixture>(mut fixture: W) {
     fixture.add(1).await;
-    fixture.break_down().await;
-    let mut watcher = SourceWatcher::of(&fixture);
+    fixture.start_outage().await;
+    let mut watcher = SourceWatcher::for_fixture(&fixture);
     let first = watcher.next().await;
     assert!(first.result.is_err(), "{first:?}");
-    fixture.mend().await;
-    watcher.until_numbers::<W>(&[1]).await;
+    fixture.recover().await;
+    watcher.wait_for_servers::<W>(&[1]).await;
     watcher.stop().await;
 }
 
 async fn restores_a_lost_watch<W: Fixture>(mut fixture: W) {
     fixture.add(1).await;
-    let mut watcher = SourceWatcher::of(&fixture);
-    watcher.until_numbers::<W>(&[1]).await;
+    let mut watcher = SourceWatcher::for_fixture(&fixture);
+    watcher.wait_for_servers::<W>(&[1]).await;
     for number in 2..=3 {
         fixture.interrupt().await;
         fixture.add(number).await;
         let all: Vec<_> = (1..=number).collect();
-        watcher.until_numbers::<W>(&all).await;
+        watcher.wait_for_servers::<W>(&all).await;
     }
     watcher.stop().await;
 }
 
 async fn never_sends_a_partial_response<W: Fixture>(mut fixture: W) {
-    let all: Vec<_> = (1..=W::MANY).collect();
+    let all: Vec<_> = (1..=W::LARGE_SERVER_COUNT).collect();
     for number in &all {
         fixture.add(*number).await;
     }
-    let mut watcher = SourceWatcher::of(&fixture);
-    watcher.until_numbers::<W>(&all).await;
+    let mut watcher = SourceWatcher::for_fixture(&fixture);
+    watcher.wait_for_servers::<W>(&all).await;
     for _ in 0..3 {
-        fixture.break_down().await;
-        watcher.until_error().await;
-        fixture.mend().await;
-        watcher.until_numbers::<W>(&all).await;
+        fixture.start_outage().await;
+        watcher.wait_for_error().await;
+        fixture.recover().await;
+        watcher.wait_for_servers::<W>(&all).await;
         fixture.interrupt().await;
     }
     for update in &watcher.history {
-        assert!(update.result.is_err() || has::<W>(update, &all), "{update:?}");
+        assert!(update.result.is_err() || has_servers::<W>(update, &all), "{update:?}");
     }
     watcher.stop().await;
 }
 
 async fn sends_an_update_every_interval<W: Fixture>(mut fixture: W) {
     fixture.add(1).await;
-    let mut watcher = SourceWatcher::of(&fixture);
+    let mut watcher = SourceWatcher::for_fixture(&fixture);
     for _ in 0..6 {
         watcher.next().await;
     }
@@ -185,23 +185,23 @@ async fn stops_when_cancelled_or_abandoned<W: Fixture>(mut fixture: W) {
     fixture.add(1).await;
     for is_broken in [false, true] {
         if is_broken {
-            fixture.break_down().await;
+            fixture.start_outage().await;
         }
-        let mut watcher = SourceWatcher::of(&fixture);
+        let mut watcher = SourceWatcher::for_fixture(&fixture);
         watcher.next().await;
         watcher.stop().await;
-        let mut watcher = SourceWatcher::of(&fixture);
+        let mut watcher = SourceWatcher::for_fixture(&fixture);
         watcher.next().await;
         watcher.abandon().await;
-        let watcher = SourceWatcher::of(&fixture);
+        let watcher = SourceWatcher::for_fixture(&fixture);
         watcher.stop().await;
     }
 }
 
 async fn rejects_servers_at_agent_ports<W: Fixture>(mut fixture: W) {
     fixture.add(1).await;
-    let mut watcher = SourceWatcher::of(&fixture);
-    let servers = watcher.until_numbers::<W>(&[1]).await;
+    let mut watcher = SourceWatcher::for_fixture(&fixture);
+    let servers = watcher.wait_for_servers::<W>(&[1]).await;
     watcher.stop().await;
-    expect_no_agent(W::SOURCE, servers).await;
+    assert_agent_port_is_rejected(W::SOURCE_YAML, servers).await;
 }

@@ -1,37 +1,37 @@
 //! Runs a source and records its updates.
 
-use hafleet_discovery::source::Reading;
-use hafleet_discovery::{Answers, Found, Source, SourceError};
+use hafleet_discovery::source::SourceUpdate;
+use hafleet_discovery::{ResponseSender, DiscoveredServer, Source, SourceError};
 use tokio::runtime::Handle;
 use tokio::sync::watch;
 use tokio::task::JoinHandle;
 use tokio::time::timeout;
 use tokio_util::sync::CancellationToken;
 
-use crate::fixture::{DEADLINE, SETTINGS, Fixture, until};
+use crate::fixture::{WAIT_TIMEOUT, SETTINGS, Fixture, wait_until};
 
 /// A running source and the updates received from it so far.
 pub(crate) struct SourceWatcher {
-    said: watch::Receiver<Option<Reading>>,
+    updates: watch::Receiver<Option<SourceUpdate>>,
     stop: CancellationToken,
     task: JoinHandle<()>,
     tasks_before: usize,
-    pub(crate) history: Vec<Reading>,
+    pub(crate) history: Vec<SourceUpdate>,
 }
 
 impl SourceWatcher {
     /// Starts the source of `fixture` with the default test settings.
-    pub(crate) fn of<W: Fixture>(fixture: &W) -> Self {
-        Self::running(fixture.source(SETTINGS))
+    pub(crate) fn for_fixture<W: Fixture>(fixture: &W) -> Self {
+        Self::spawn(fixture.source(SETTINGS))
     }
 
-    pub(crate) fn running(source: Box<dyn Source>) -> Self {
-        let tasks_before = tasks();
+    pub(crate) fn spawn(source: Box<dyn Source>) -> Self {
+        let tasks_before = alive_tasks();
         let stop = CancellationToken::new();
-        let (sender, updates) = Answers::new(stop.clone());
+        let (sender, updates) = ResponseSender::new(stop.clone());
         let task = tokio::spawn(source.run(sender));
         Self {
-            said: updates,
+            updates,
             stop,
             task,
             tasks_before,
@@ -40,21 +40,21 @@ impl SourceWatcher {
     }
 
     /// Waits for the next update.
-    pub(crate) async fn next(&mut self) -> Reading {
-        let changed = timeout(DEADLINE, self.said.changed()).await;
+    pub(crate) async fn next(&mut self) -> SourceUpdate {
+        let changed = timeout(WAIT_TIMEOUT, self.updates.changed()).await;
         let last = self.history.last();
         changed
             .unwrap_or_else(|_| panic!("no update after {last:?}"))
             .unwrap();
-        let update = self.said.borrow_and_update().clone().unwrap();
+        let update = self.updates.borrow_and_update().clone().unwrap();
         assert!(last.is_none_or(|last| last.count < update.count));
         self.history.push(update.clone());
         update
     }
 
     /// Waits for an update that satisfies `predicate`.
-    pub(crate) async fn until(&mut self, predicate: impl Fn(&Reading) -> bool) -> Reading {
-        let wait = timeout(DEADLINE, async {
+    pub(crate) async fn wait_for(&mut self, predicate: impl Fn(&SourceUpdate) -> bool) -> SourceUpdate {
+        let wait = timeout(WAIT_TIMEOUT, async {
             loop {
                 let update = self.next().await;
                 if predicate(&update) {
@@ -69,13 +69,13 @@ impl SourceWatcher {
     }
 
     /// Waits for a response with exactly these servers.
-    pub(crate) async fn until_numbers<W: Fixture>(&mut self, numbers: &[u8]) -> Vec<Found> {
-        let update = self.until(|update| has::<W>(update, numbers)).await;
-        update.result.unwrap().found
+    pub(crate) async fn wait_for_servers<W: Fixture>(&mut self, numbers: &[u8]) -> Vec<DiscoveredServer> {
+        let update = self.wait_for(|update| has_servers::<W>(update, numbers)).await;
+        update.result.unwrap().servers
     }
 
-    pub(crate) async fn until_error(&mut self) -> SourceError {
-        let update = self.until(|update| update.result.is_err()).await;
+    pub(crate) async fn wait_for_error(&mut self) -> SourceError {
+        let update = self.wait_for(|update| update.result.is_err()).await;
         update.result.unwrap_err()
     }
 
@@ -83,32 +83,32 @@ impl SourceWatcher {
     /// detects leaked connections.
     pub(crate) async fn stop(self) {
         self.stop.cancel();
-        self.ended().await;
+        self.assert_stopped().await;
     }
 
     /// Like [`stop`](Self::stop), but drops the receiver instead of cancelling the source.
     pub(crate) async fn abandon(mut self) {
-        self.said = watch::channel(None).1;
-        self.ended().await;
+        self.updates = watch::channel(None).1;
+        self.assert_stopped().await;
     }
 
-    async fn ended(self) {
+    async fn assert_stopped(self) {
         let joined = timeout(SETTINGS.interval * 2, self.task).await;
         joined.expect("the source should stop promptly").unwrap();
         // The fixture's own tasks may start and exit in the meantime.
-        until("the source's tasks to exit", async || {
-            tasks() <= self.tasks_before
+        wait_until("the source's tasks to exit", async || {
+            alive_tasks() <= self.tasks_before
         })
         .await;
     }
 }
 
 /// Returns whether `update` is a response with exactly these servers.
-pub(crate) fn has<W: Fixture>(update: &Reading, numbers: &[u8]) -> bool {
+pub(crate) fn has_servers<W: Fixture>(update: &SourceUpdate, numbers: &[u8]) -> bool {
     let response = update.result.as_ref();
     response.is_ok_and(|response| W::numbers(response) == numbers)
 }
 
-fn tasks() -> usize {
+fn alive_tasks() -> usize {
     Handle::current().metrics().num_alive_tasks()
 }

@@ -10,7 +10,7 @@ async fn reports_additions_changes_and_removals() {
     let fixture = EtcdFixture::start().await;
     fixture.add("a", "192.0.2.1:80").await;
     let mut watcher = SourceWatcher::servers(&fixture);
-    watcher.servers_are(&["a=192.0.2.1:80"]).await;
+    watcher.wait_for_servers(&["a=192.0.2.1:80"]).await;
     fixture
         .add(
             "b",
@@ -18,18 +18,18 @@ async fn reports_additions_changes_and_removals() {
         )
         .await;
     let update = watcher
-        .servers_are(&["a=192.0.2.1:80", "b=192.0.2.2:81"])
+        .wait_for_servers(&["a=192.0.2.1:80", "b=192.0.2.2:81"])
         .await;
-    let b = update.result.unwrap().found.pop().unwrap();
+    let b = update.result.unwrap().servers.pop().unwrap();
     assert_eq!((b.weight, b.zone.as_deref()), (Some(5), Some("z")));
     fixture.change("a", "192.0.2.3:80").await;
     watcher
-        .servers_are(&["a=192.0.2.3:80", "b=192.0.2.2:81"])
+        .wait_for_servers(&["a=192.0.2.3:80", "b=192.0.2.2:81"])
         .await;
     fixture.remove("a").await;
-    watcher.servers_are(&["b=192.0.2.2:81"]).await;
+    watcher.wait_for_servers(&["b=192.0.2.2:81"]).await;
     fixture.remove("b").await;
-    watcher.servers_are(&[]).await;
+    watcher.wait_for_servers(&[]).await;
     watcher.stop().await;
 }
 
@@ -40,8 +40,8 @@ async fn empty_prefix_is_an_empty_response() {
         .put("/hafleet/test/backends/website/x", "192.0.2.9:80")
         .await;
     let mut watcher = SourceWatcher::servers(&fixture);
-    let first = watcher.until(|_| true).await;
-    assert_eq!(first.result.unwrap().found, []);
+    let first = watcher.wait_for(|_| true).await;
+    assert_eq!(first.result.unwrap().servers, []);
     watcher.stop().await;
 }
 
@@ -50,7 +50,7 @@ async fn unchanged_response_is_repeated_once_per_interval() {
     let fixture = EtcdFixture::start().await;
     fixture.add("a", "192.0.2.1:80").await;
     let mut watcher = SourceWatcher::servers(&fixture);
-    let mut last = watcher.servers_are(&["a=192.0.2.1:80"]).await;
+    let mut last = watcher.wait_for_servers(&["a=192.0.2.1:80"]).await;
     for _ in 0..4 {
         let update = watcher.next_after(last.count).await;
         assert_eq!((update.count, &update.result), (last.count + 1, &last.result));
@@ -66,13 +66,13 @@ async fn rewriting_the_same_value_sends_no_update() {
     let fixture = EtcdFixture::start().await;
     fixture.add("a", "192.0.2.1:80").await;
     let mut watcher = SourceWatcher::servers(&fixture);
-    let first = watcher.servers_are(&["a=192.0.2.1:80"]).await;
+    let first = watcher.wait_for_servers(&["a=192.0.2.1:80"]).await;
     for _ in 0..20 {
         fixture.change("a", "192.0.2.1:80").await;
     }
     fixture.add("b", "192.0.2.2:80").await;
     let update = watcher
-        .servers_are(&["a=192.0.2.1:80", "b=192.0.2.2:80"])
+        .wait_for_servers(&["a=192.0.2.1:80", "b=192.0.2.2:80"])
         .await;
     let intervals = (update.at - first.at).div_duration_f64(SETTINGS.interval.mul_f64(0.9));
     let max_updates = 1.0 + intervals;
@@ -94,13 +94,13 @@ async fn invalid_values_are_skipped() {
         .await;
     fixture.add("name", "db.internal:80").await;
     let mut watcher = SourceWatcher::servers(&fixture);
-    let update = watcher.servers_are(&["good=192.0.2.1:80"]).await;
-    let skipped = update.result.unwrap().left_out;
-    let skipped_keys: Vec<_> = skipped.iter().map(|item| item.what.as_str()).collect();
+    let update = watcher.wait_for_servers(&["good=192.0.2.1:80"]).await;
+    let skipped = update.result.unwrap().skipped;
+    let skipped_keys: Vec<_> = skipped.iter().map(|item| item.name.as_str()).collect();
     assert_eq!(skipped_keys, [format!("{PREFIX}bytes"), format!("{PREFIX}name")]);
     fixture.change("bytes", "192.0.2.2:80").await;
     watcher
-        .servers_are(&["bytes=192.0.2.2:80", "good=192.0.2.1:80"])
+        .wait_for_servers(&["bytes=192.0.2.2:80", "good=192.0.2.1:80"])
         .await;
     watcher.stop().await;
 }
@@ -119,14 +119,14 @@ async fn handles_five_thousand_servers_and_bulk_deletion() {
     let start = std::time::Instant::now();
     let mut watcher = SourceWatcher::servers(&fixture);
     let update = watcher
-        .until(|update| update.as_ref().is_ok_and(|update| !update.found.is_empty()))
+        .wait_for(|update| update.as_ref().is_ok_and(|update| !update.servers.is_empty()))
         .await;
     eprintln!("5,000 servers after {:?}", start.elapsed());
-    assert_eq!(update.result.unwrap().found.len(), 5_000);
+    assert_eq!(update.result.unwrap().servers.len(), 5_000);
     let before = watcher.last().count;
-    fixture.delete_below(PREFIX).await;
+    fixture.delete_prefix(PREFIX).await;
     let start = std::time::Instant::now();
-    let update = watcher.servers_are(&[]).await;
+    let update = watcher.wait_for_servers(&[]).await;
     eprintln!("all servers removed after {:?}", start.elapsed());
     // A transaction is reported as one change, never partially.
     assert!(update.count - before <= 2 + (start.elapsed().as_millis() / 400) as u64);
@@ -146,8 +146,8 @@ async fn large_prefix_is_read_in_pages() {
         .put_all((1..=40).map(|n| (format!("{PREFIX}s{n:02}"), large_value(n))))
         .await;
     let mut watcher = SourceWatcher::servers(&fixture);
-    let update = watcher.until(|_| true).await;
-    assert_eq!(update.result.unwrap().found.len(), 40);
+    let update = watcher.wait_for(|_| true).await;
+    assert_eq!(update.result.unwrap().servers.len(), 40);
     watcher.stop().await;
 }
 
@@ -155,13 +155,13 @@ async fn large_prefix_is_read_in_pages() {
 async fn changes_are_reported_promptly() {
     let fixture = EtcdFixture::start().await;
     let mut watcher = SourceWatcher::servers(&fixture);
-    watcher.servers_are(&[]).await;
+    watcher.wait_for_servers(&[]).await;
     let mut slowest = Duration::ZERO;
     for port in 1..=50 {
         let value = format!("192.0.2.1:{port}");
         let start = std::time::Instant::now();
         fixture.change("a", &value).await;
-        watcher.servers_are(&[&format!("a={value}")]).await;
+        watcher.wait_for_servers(&[&format!("a={value}")]).await;
         slowest = slowest.max(start.elapsed());
     }
     eprintln!("slowest of 50 changes, including the write: {slowest:?}");

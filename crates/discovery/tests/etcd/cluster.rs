@@ -10,7 +10,7 @@ async fn survives_a_leader_crash() {
     let mut fixture = EtcdFixture::cluster(3).await;
     fixture.add("a", "192.0.2.1:80").await;
     let mut watcher = SourceWatcher::servers(&fixture);
-    watcher.servers_are(&["a=192.0.2.1:80"]).await;
+    watcher.wait_for_servers(&["a=192.0.2.1:80"]).await;
     for server in ["b", "c"] {
         fixture.kill_leader().await;
         fixture
@@ -18,10 +18,10 @@ async fn survives_a_leader_crash() {
             .await;
         fixture.add(server, "192.0.2.7:80").await;
         let expected = format!("{server}=192.0.2.7:80");
-        watcher.has(&expected).await;
-        fixture.mend().await;
+        watcher.wait_for_server(&expected).await;
+        fixture.start_all().await;
         fixture.remove(server).await;
-        watcher.servers_are(&["a=192.0.2.1:80"]).await;
+        watcher.wait_for_servers(&["a=192.0.2.1:80"]).await;
     }
     watcher.stop().await;
 }
@@ -30,10 +30,10 @@ async fn survives_a_leader_crash() {
 async fn survives_a_frozen_leader() {
     let fixture = EtcdFixture::cluster(3).await;
     let mut watcher = SourceWatcher::servers(&fixture);
-    watcher.servers_are(&[]).await;
+    watcher.wait_for_servers(&[]).await;
     fixture.freeze_leader().await;
     fixture.add("a", "192.0.2.1:80").await;
-    watcher.servers_are(&["a=192.0.2.1:80"]).await;
+    watcher.wait_for_servers(&["a=192.0.2.1:80"]).await;
     fixture.thaw();
     watcher.stop().await;
 }
@@ -43,12 +43,12 @@ async fn loss_of_quorum_is_an_error() {
     let mut fixture = EtcdFixture::cluster(3).await;
     fixture.add("a", "192.0.2.1:80").await;
     let mut watcher = SourceWatcher::servers(&fixture);
-    watcher.servers_are(&["a=192.0.2.1:80"]).await;
+    watcher.wait_for_servers(&["a=192.0.2.1:80"]).await;
     fixture.kill_leader().await;
     fixture.kill_leader().await;
-    watcher.error().await;
-    fixture.mend().await;
-    watcher.servers_are(&["a=192.0.2.1:80"]).await;
+    watcher.wait_for_error().await;
+    fixture.start_all().await;
+    watcher.wait_for_servers(&["a=192.0.2.1:80"]).await;
     watcher.stop().await;
 }
 
@@ -58,14 +58,14 @@ async fn sources_share_one_connection_and_close_it() {
     fixture.add("a", "192.0.2.1:80").await;
     let etcd = Etcd::new(fixture.settings());
     let mut watchers: Vec<_> = (0..5)
-        .map(|_| SourceWatcher::of(etcd.servers(&fixture.query(PREFIX), SETTINGS)))
+        .map(|_| SourceWatcher::spawn(etcd.servers(&fixture.query(PREFIX), SETTINGS)))
         .collect();
     for watcher in &mut watchers {
-        watcher.servers_are(&["a=192.0.2.1:80"]).await;
+        watcher.wait_for_servers(&["a=192.0.2.1:80"]).await;
     }
-    fixture.connections_are(1).await;
+    fixture.wait_for_connections(1).await;
     for watcher in watchers {
         watcher.stop().await;
     }
-    fixture.connections_are(0).await;
+    fixture.wait_for_connections(0).await;
 }

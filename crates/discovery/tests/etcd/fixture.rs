@@ -19,7 +19,7 @@ use tempfile::TempDir;
 use tokio::time::{sleep, timeout};
 
 /// How long a test waits for an expected event. It allows for a busy machine.
-pub(crate) const DEADLINE: Duration = Duration::from_secs(40);
+pub(crate) const WAIT_TIMEOUT: Duration = Duration::from_secs(40);
 
 /// The prefix under which [`EtcdFixture::add`] writes servers.
 pub(crate) const PREFIX: &str = "/hafleet/test/backends/web/";
@@ -31,10 +31,10 @@ const USER: (&str, &str) = ("agent", "a word of its own");
 pub(crate) struct EtcdFixture {
     dir: TempDir,
     members: Vec<Member>,
-    authority: Option<PathBuf>,
-    has_users: bool,
+    ca_file: Option<PathBuf>,
+    is_auth_enabled: bool,
     /// Whether members serve the v2 API.
-    has_version2: bool,
+    is_v2_enabled: bool,
 }
 
 struct Member {
@@ -78,13 +78,13 @@ impl EtcdFixture {
 
     /// Starts a cluster of `size` members.
     pub(crate) async fn cluster(size: usize) -> Self {
-        let mut fixture = Self::down(size);
-        fixture.mend().await;
+        let mut fixture = Self::stopped(size);
+        fixture.start_all().await;
         fixture
     }
 
     /// Configures a cluster of `size` members without starting it.
-    pub(crate) fn down(size: usize) -> Self {
+    pub(crate) fn stopped(size: usize) -> Self {
         let members = (0..size).map(|index| Member {
             name: format!("m{index}"),
             address: free_address(),
@@ -93,50 +93,50 @@ impl EtcdFixture {
         Self {
             dir: tempfile::tempdir().unwrap(),
             members: members.collect(),
-            authority: None,
-            has_users: false,
-            has_version2: false,
+            ca_file: None,
+            is_auth_enabled: false,
+            is_v2_enabled: false,
         }
     }
 
     /// Starts a single member that requires mutual TLS.
     pub(crate) async fn with_tls() -> Self {
-        let mut fixture = Self::down(1);
+        let mut fixture = Self::stopped(1);
         let addresses: Vec<_> = fixture.members.iter().map(|member| member.address).collect();
         write_certificates(fixture.dir.path(), &addresses);
-        fixture.authority = Some(fixture.dir.path().join("ca.pem"));
-        fixture.mend().await;
+        fixture.ca_file = Some(fixture.dir.path().join("ca.pem"));
+        fixture.start_all().await;
         fixture
     }
 
     /// Starts a single member that also serves the v2 API.
     pub(crate) async fn with_version2() -> Self {
-        let mut fixture = Self::down(1);
-        fixture.has_version2 = true;
-        fixture.mend().await;
+        let mut fixture = Self::stopped(1);
+        fixture.is_v2_enabled = true;
+        fixture.start_all().await;
         fixture
     }
 
     /// Disables the v2 API at the next restart.
-    pub(crate) fn give_up_version2(&mut self) {
-        self.has_version2 = false;
+    pub(crate) fn disable_v2(&mut self) {
+        self.is_v2_enabled = false;
     }
 
     /// Writes a v2 key like `etcdctl set`, or creates a directory like `etcdctl mkdir` if `value` is `None`.
-    pub(crate) fn set(&self, key: &str, value: Option<&str>) {
+    pub(crate) fn set_v2(&self, key: &str, value: Option<&str>) {
         let body = match value {
             Some(value) => format!("value={value}"),
             None => "dir=true".to_owned(),
         };
-        self.change_version2("PUT", key, &body);
+        self.send_v2_request("PUT", key, &body);
     }
 
     /// Deletes a v2 key like `etcdctl rm`.
-    pub(crate) fn rm(&self, key: &str) {
-        self.change_version2("DELETE", key, "");
+    pub(crate) fn remove_v2(&self, key: &str) {
+        self.send_v2_request("DELETE", key, "");
     }
 
-    fn change_version2(&self, method: &str, key: &str, body: &str) {
+    fn send_v2_request(&self, method: &str, key: &str, body: &str) {
         let mut stream = TcpStream::connect(self.address()).unwrap();
         write!(
             stream,
@@ -162,12 +162,12 @@ impl EtcdFixture {
     pub(crate) fn settings(&self) -> EtcdSettings {
         let file = |name: &str| Some(self.dir.path().join(name));
         let mut settings = EtcdSettings::default();
-        if self.authority.is_some() {
+        if self.ca_file.is_some() {
             settings.ca = file("ca.pem");
             settings.certificate = file("client.pem");
             settings.key = file("client.key");
         }
-        if self.has_users {
+        if self.is_auth_enabled {
             std::fs::write(self.dir.path().join("password"), USER.1).unwrap();
             settings.username = Some(USER.0.to_owned());
             settings.password_file = file("password");
@@ -191,14 +191,14 @@ impl EtcdFixture {
     }
 
     /// Kills all members.
-    pub(crate) fn break_down(&mut self) {
+    pub(crate) fn kill_all(&mut self) {
         for member in &mut self.members {
             member.kill();
         }
     }
 
     /// Starts every stopped member with its existing data, and waits until the cluster responds.
-    pub(crate) async fn mend(&mut self) {
+    pub(crate) async fn start_all(&mut self) {
         for index in 0..self.members.len() {
             if self.members[index].process.is_none() {
                 let process = self.command(index).spawn().unwrap();
@@ -238,7 +238,7 @@ impl EtcdFixture {
     }
 
     /// Enables authentication, and grants the agent's user read access to `prefix` only.
-    pub(crate) async fn demand_passwords(&mut self, prefix: &str) {
+    pub(crate) async fn enable_auth(&mut self, prefix: &str) {
         let mut client = self.client().await;
         client.role_add("reader").await.unwrap();
         let permission = Permission::new(PermissionType::Read, prefix).with_prefix();
@@ -251,7 +251,7 @@ impl EtcdFixture {
             client.user_grant_role(user, role).await.unwrap();
         }
         client.auth_enable().await.unwrap();
-        self.has_users = true;
+        self.is_auth_enabled = true;
     }
 
     /// Changes the agent's password in etcd, but not in its password file.
@@ -285,7 +285,7 @@ impl EtcdFixture {
     }
 
     /// Deletes all keys under `prefix` atomically.
-    pub(crate) async fn delete_below(&self, prefix: &str) {
+    pub(crate) async fn delete_prefix(&self, prefix: &str) {
         let mut client = self.client().await;
         let options = DeleteOptions::new().with_prefix();
         client.delete(prefix, Some(options)).await.unwrap();
@@ -297,13 +297,13 @@ impl EtcdFixture {
     }
 
     /// Waits until the members have exactly `expected` client connections from all local processes.
-    pub(crate) async fn connections_are(&self, expected: usize) {
+    pub(crate) async fn wait_for_connections(&self, expected: usize) {
         let wait = async {
             while self.connections() != expected {
                 sleep(Duration::from_millis(20)).await;
             }
         };
-        let result = timeout(DEADLINE, wait).await;
+        let result = timeout(WAIT_TIMEOUT, wait).await;
         assert!(result.is_ok(), "{} connections", self.connections());
     }
 
@@ -354,20 +354,20 @@ impl EtcdFixture {
                 sleep(Duration::from_millis(20)).await;
             }
         };
-        timeout(DEADLINE, connected)
+        timeout(WAIT_TIMEOUT, connected)
             .await
             .expect("etcd should respond")
     }
 
     async fn try_connect(&self, member: &Member) -> Option<Client> {
         let mut options = ConnectOptions::new().with_timeout(Duration::from_secs(5));
-        if self.authority.is_some() {
+        if self.ca_file.is_some() {
             let read = |name: &str| std::fs::read(self.dir.path().join(name)).unwrap();
             let identity = Identity::from_pem(read("client.pem"), read("client.key"));
             let tls = TlsOptions::new().ca_certificate(Certificate::from_pem(read("ca.pem")));
             options = options.with_tls(tls.identity(identity));
         }
-        if self.has_users {
+        if self.is_auth_enabled {
             options = options.with_user("root", "root");
         }
         let mut client = Client::connect([self.url(member)], Some(options))
@@ -382,7 +382,7 @@ impl EtcdFixture {
     }
 
     fn scheme(&self) -> &'static str {
-        match self.authority {
+        match self.ca_file {
             Some(_) => "https",
             None => "http",
         }
@@ -411,10 +411,10 @@ impl EtcdFixture {
             .stdin(Stdio::null())
             .stdout(Stdio::null())
             .stderr(Stdio::null());
-        if self.has_version2 {
+        if self.is_v2_enabled {
             command.arg("--enable-v2");
         }
-        if let Some(ca_file) = &self.authority {
+        if let Some(ca_file) = &self.ca_file {
             command
                 .args(["--client-cert-auth", "--trusted-ca-file"])
                 .arg(ca_file)

@@ -32,7 +32,7 @@ impl Drop for TcpProxy {
 
 impl TcpProxy {
     /// Starts an open proxy for `upstream`.
-    pub(crate) async fn before(upstream: SocketAddr) -> Self {
+    pub(crate) async fn start(upstream: SocketAddr) -> Self {
         let listener = TcpListener::bind((upstream.ip(), 0)).await.unwrap();
         let address = listener.local_addr().unwrap();
         let (state, state_receiver) = watch::channel(State::Open);
@@ -41,7 +41,7 @@ impl TcpProxy {
                 let (forward_state, mut close_state) = (state_receiver.clone(), state_receiver.clone());
                 tokio::spawn(async move {
                     tokio::select! {
-                        () = pass(client, upstream, forward_state) => {}
+                        () = forward(client, upstream, forward_state) => {}
                         _ = close_state.wait_for(|state| *state == State::Closed) => {}
                     }
                 });
@@ -70,7 +70,7 @@ impl TcpProxy {
     }
 }
 
-async fn pass(client: TcpStream, upstream: SocketAddr, state_receiver: watch::Receiver<State>) {
+async fn forward(client: TcpStream, upstream: SocketAddr, state_receiver: watch::Receiver<State>) {
     if let Ok(stream) = TcpStream::connect(upstream).await {
         let (from_client, to_client) = client.into_split();
         let (from_upstream, to_upstream) = stream.into_split();

@@ -10,24 +10,24 @@ use crate::fixture::{EtcdFixture, PREFIX};
 async fn requires_a_password_and_read_permission() {
     let mut fixture = EtcdFixture::start().await;
     fixture.add("a", "192.0.2.1:80").await;
-    fixture.demand_passwords(PREFIX).await;
+    fixture.enable_auth(PREFIX).await;
     let mut watcher = SourceWatcher::servers(&fixture);
-    watcher.servers_are(&["a=192.0.2.1:80"]).await;
+    watcher.wait_for_servers(&["a=192.0.2.1:80"]).await;
     fixture.add("b", "192.0.2.2:80").await;
     watcher
-        .servers_are(&["a=192.0.2.1:80", "b=192.0.2.2:80"])
+        .wait_for_servers(&["a=192.0.2.1:80", "b=192.0.2.2:80"])
         .await;
 
     let watch_with = |settings: EtcdSettings, prefix: &str| {
-        SourceWatcher::of(Etcd::new(settings).servers(&fixture.query(prefix), SETTINGS))
+        SourceWatcher::spawn(Etcd::new(settings).servers(&fixture.query(prefix), SETTINGS))
     };
     let anonymous = EtcdSettings::default();
     for mut other in [
         watch_with(anonymous, PREFIX),
         watch_with(fixture.settings(), "/hafleet/other/"),
     ] {
-        let error = other.error().await;
-        assert!(matches!(error, SourceError::Refused { .. }), "{error}");
+        let error = other.wait_for_error().await;
+        assert!(matches!(error, SourceError::Denied { .. }), "{error}");
         other.stop().await;
     }
     watcher.stop().await;
@@ -36,19 +36,19 @@ async fn requires_a_password_and_read_permission() {
 #[tokio::test]
 async fn new_password_is_read_from_its_file() {
     let mut fixture = EtcdFixture::start().await;
-    fixture.demand_passwords(PREFIX).await;
+    fixture.enable_auth(PREFIX).await;
     let settings = fixture.settings();
     let mut watcher = SourceWatcher::servers(&fixture);
-    watcher.servers_are(&[]).await;
+    watcher.wait_for_servers(&[]).await;
     fixture.change_password().await;
-    fixture.break_down();
-    fixture.mend().await;
+    fixture.kill_all();
+    fixture.start_all().await;
     let error = watcher
-        .until(|result| matches!(result, Err(SourceError::Refused { .. })))
+        .wait_for(|result| matches!(result, Err(SourceError::Denied { .. })))
         .await;
     assert!(!format!("{error:?}").contains("a word of its own"));
     std::fs::write(settings.password_file.unwrap(), "another\n").unwrap();
-    watcher.servers_are(&[]).await;
+    watcher.wait_for_servers(&[]).await;
     watcher.stop().await;
 }
 
@@ -57,14 +57,14 @@ async fn requires_a_client_certificate_and_a_trusted_ca() {
     let fixture = EtcdFixture::with_tls().await;
     fixture.add("a", "192.0.2.1:80").await;
     let mut watcher = SourceWatcher::servers(&fixture);
-    watcher.servers_are(&["a=192.0.2.1:80"]).await;
+    watcher.wait_for_servers(&["a=192.0.2.1:80"]).await;
     fixture.add("b", "192.0.2.2:80").await;
     watcher
-        .servers_are(&["a=192.0.2.1:80", "b=192.0.2.2:80"])
+        .wait_for_servers(&["a=192.0.2.1:80", "b=192.0.2.2:80"])
         .await;
 
     let watch_with = |settings: EtcdSettings| {
-        SourceWatcher::of(Etcd::new(settings).servers(&fixture.query(PREFIX), SETTINGS))
+        SourceWatcher::spawn(Etcd::new(settings).servers(&fixture.query(PREFIX), SETTINGS))
     };
     let anonymous = EtcdSettings {
         certificate: None,
@@ -72,14 +72,14 @@ async fn requires_a_client_certificate_and_a_trusted_ca() {
         ..fixture.settings()
     };
     let mut anonymous = watch_with(anonymous);
-    let error = anonymous.error().await;
+    let error = anonymous.wait_for_error().await;
     assert!(matches!(error, SourceError::Unreachable { .. }), "{error}");
     let mut without_ca = watch_with(EtcdSettings::default());
-    let error = without_ca.error().await;
+    let error = without_ca.wait_for_error().await;
     assert!(matches!(error, SourceError::Unconfigured { .. }), "{error}");
     let other_cluster = EtcdFixture::with_tls().await;
     let mut wrong_ca = watch_with(other_cluster.settings());
-    let error = wrong_ca.error().await;
+    let error = wrong_ca.wait_for_error().await;
     assert!(error.to_string().contains("certificate"), "{error}");
     for other in [anonymous, without_ca, wrong_ca, watcher] {
         other.stop().await;

@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use hafleet_discovery::etcd::Etcd;
-use hafleet_discovery::services::Certificates;
+use hafleet_discovery::services::CertificateStore;
 use hafleet_model::secrets::{CertificateName, Confidential};
 
 use crate::watcher::{SourceWatcher, SETTINGS};
@@ -11,14 +11,14 @@ use crate::fixture::EtcdFixture;
 
 /// An empty store that accepts every PEM.
 #[derive(Debug)]
-struct Believing;
+struct PermissiveStore;
 
-impl Certificates for Believing {
-    fn read(&self, pem: &Confidential) -> Result<Confidential, String> {
+impl CertificateStore for PermissiveStore {
+    fn validate(&self, pem: &Confidential) -> Result<Confidential, String> {
         Ok(pem.clone())
     }
 
-    fn has(&self, _: &CertificateName) -> bool {
+    fn contains(&self, _: &CertificateName) -> bool {
         false
     }
 }
@@ -29,9 +29,9 @@ async fn services_are_updated_as_their_keys_change() {
     let etcd = Etcd::new(fixture.settings());
     // Users often omit the trailing slash.
     let query = fixture.query("/haproxy-test");
-    let mut watcher = SourceWatcher::of(etcd.services(&query, SETTINGS, Arc::new(Believing)));
+    let mut watcher = SourceWatcher::spawn(etcd.services(&query, SETTINGS, Arc::new(PermissiveStore)));
     let wait_for_names = async |watcher: &mut SourceWatcher, expected: &[&str]| {
-        let names = watcher.until(|result| {
+        let names = watcher.wait_for(|result| {
             result.as_ref().is_ok_and(|response| {
                 let services = response.services.iter();
                 services
@@ -53,7 +53,7 @@ async fn services_are_updated_as_their_keys_change() {
         .put("/haproxy-test/tcp-services/db/internal_port", "2")
         .await;
     let response = wait_for_names(&mut watcher, &["db"]).await;
-    assert_eq!(response.left_out[0].what, "/haproxy-test/services/shop");
+    assert_eq!(response.skipped[0].name, "/haproxy-test/services/shop");
     fixture.put("/haproxy-test/services/shop/port", "80").await;
     fixture
         .put(
@@ -61,13 +61,13 @@ async fn services_are_updated_as_their_keys_change() {
             "-----BEGIN CERTIFICATE-----",
         )
         .await;
-    let complete = watcher.until(|result| {
+    let complete = watcher.wait_for(|result| {
         result.as_ref()
             .is_ok_and(|response| response.services.len() == 2 && !response.certificates.is_empty())
     });
     let response = complete.await.result.unwrap();
-    assert_eq!(response.left_out, []);
-    fixture.delete_below("/haproxy-test/services/shop/").await;
+    assert_eq!(response.skipped, []);
+    fixture.delete_prefix("/haproxy-test/services/shop/").await;
     let response = wait_for_names(&mut watcher, &["db"]).await;
     assert!(response.certificates.is_empty());
     watcher.stop().await;

@@ -9,41 +9,41 @@ use crate::fixture::{EtcdFixture, PREFIX};
 async fn v2_keys_are_used_until_a_v3_key_exists() {
     let mut fixture = EtcdFixture::with_version2().await;
     let mut watcher = SourceWatcher::servers(&fixture);
-    watcher.servers_are(&[]).await;
+    watcher.wait_for_servers(&[]).await;
     let key = |name: &str| format!("{PREFIX}{name}");
-    fixture.set(PREFIX.trim_end_matches('/'), None);
-    fixture.set(&key("a"), Some("192.0.2.1:80"));
-    watcher.servers_are(&["a=192.0.2.1:80"]).await;
-    fixture.set(&key("b"), Some("192.0.2.2:80"));
+    fixture.set_v2(PREFIX.trim_end_matches('/'), None);
+    fixture.set_v2(&key("a"), Some("192.0.2.1:80"));
+    watcher.wait_for_servers(&["a=192.0.2.1:80"]).await;
+    fixture.set_v2(&key("b"), Some("192.0.2.2:80"));
     let both = ["a=192.0.2.1:80", "b=192.0.2.2:80"];
-    watcher.servers_are(&both).await;
-    fixture.rm(&key("a"));
-    watcher.servers_are(&both[1..]).await;
+    watcher.wait_for_servers(&both).await;
+    fixture.remove_v2(&key("a"));
+    watcher.wait_for_servers(&both[1..]).await;
 
     // Disabling the v2 API must cause an error, not an empty response.
-    fixture.break_down();
-    fixture.give_up_version2();
-    fixture.mend().await;
-    let is_refused = |result: &Result<_, SourceError>| matches!(result, Err(SourceError::Refused { .. }));
-    let error = watcher.until(is_refused).await.result.unwrap_err();
+    fixture.kill_all();
+    fixture.disable_v2();
+    fixture.start_all().await;
+    let is_refused = |result: &Result<_, SourceError>| matches!(result, Err(SourceError::Denied { .. }));
+    let error = watcher.wait_for(is_refused).await.result.unwrap_err();
     assert!(error.to_string().contains("--enable-v2"), "{error}");
 
     fixture.add("c", "192.0.2.3:80").await;
-    watcher.servers_are(&["c=192.0.2.3:80"]).await;
+    watcher.wait_for_servers(&["c=192.0.2.3:80"]).await;
     watcher.stop().await;
 }
 
 #[tokio::test]
 async fn v2_keys_stay_ignored_after_v3_keys_are_deleted() {
     let fixture = EtcdFixture::with_version2().await;
-    fixture.set(&format!("{PREFIX}old"), Some("192.0.2.1:80"));
+    fixture.set_v2(&format!("{PREFIX}old"), Some("192.0.2.1:80"));
     let mut watcher = SourceWatcher::servers(&fixture);
-    watcher.servers_are(&["old=192.0.2.1:80"]).await;
+    watcher.wait_for_servers(&["old=192.0.2.1:80"]).await;
     fixture.add("new", "192.0.2.2:80").await;
-    watcher.servers_are(&["new=192.0.2.2:80"]).await;
+    watcher.wait_for_servers(&["new=192.0.2.2:80"]).await;
     fixture.remove("new").await;
-    let update = watcher.servers_are(&[]).await;
+    let update = watcher.wait_for_servers(&[]).await;
     let later = watcher.next_after(update.count).await;
-    assert!(later.result.unwrap().found.is_empty());
+    assert!(later.result.unwrap().servers.is_empty());
     watcher.stop().await;
 }

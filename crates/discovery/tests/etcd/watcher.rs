@@ -4,14 +4,14 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use hafleet_discovery::etcd::Etcd;
-use hafleet_discovery::source::Reading;
-use hafleet_discovery::{Answer, Answers, Source, SourceError, SourceSettings};
+use hafleet_discovery::source::SourceUpdate;
+use hafleet_discovery::{SourceResponse, ResponseSender, Source, SourceError, SourceSettings};
 use tokio::sync::watch;
 use tokio::task::JoinHandle;
 use tokio::time::timeout;
 use tokio_util::sync::CancellationToken;
 
-use crate::fixture::{DEADLINE, EtcdFixture, PREFIX};
+use crate::fixture::{WAIT_TIMEOUT, EtcdFixture, PREFIX};
 
 /// Short timings that keep the tests fast.
 pub(crate) const SETTINGS: SourceSettings = SourceSettings {
@@ -21,7 +21,7 @@ pub(crate) const SETTINGS: SourceSettings = SourceSettings {
 
 /// A handle to a source task.
 pub(crate) struct SourceWatcher {
-    said: watch::Receiver<Option<Reading>>,
+    updates: watch::Receiver<Option<SourceUpdate>>,
     stop: CancellationToken,
     task: JoinHandle<()>,
 }
@@ -30,33 +30,33 @@ impl SourceWatcher {
     /// Starts a source for the servers of `fixture`.
     pub(crate) fn servers(fixture: &EtcdFixture) -> Self {
         let etcd = Etcd::new(fixture.settings());
-        Self::of(etcd.servers(&fixture.query(PREFIX), SETTINGS))
+        Self::spawn(etcd.servers(&fixture.query(PREFIX), SETTINGS))
     }
 
-    pub(crate) fn of(source: Box<dyn Source>) -> Self {
+    pub(crate) fn spawn(source: Box<dyn Source>) -> Self {
         let stop = CancellationToken::new();
-        let (sender, updates) = Answers::new(stop.clone());
+        let (sender, updates) = ResponseSender::new(stop.clone());
         let task = tokio::spawn(source.run(sender));
-        Self { said: updates, stop, task }
+        Self { updates, stop, task }
     }
 
     /// Waits for a result that satisfies `predicate`, starting with the latest one.
-    pub(crate) async fn until(
+    pub(crate) async fn wait_for(
         &mut self,
-        predicate: impl Fn(&Result<Answer, SourceError>) -> bool,
-    ) -> Reading {
+        predicate: impl Fn(&Result<SourceResponse, SourceError>) -> bool,
+    ) -> SourceUpdate {
         let is_match =
-            |update: &Option<Reading>| update.as_ref().is_some_and(|update| predicate(&update.result));
-        if let Ok(update) = timeout(DEADLINE, self.said.wait_for(is_match)).await {
+            |update: &Option<SourceUpdate>| update.as_ref().is_some_and(|update| predicate(&update.result));
+        if let Ok(update) = timeout(WAIT_TIMEOUT, self.updates.wait_for(is_match)).await {
             return update.unwrap().clone().unwrap();
         }
-        panic!("timed out; the last update was {:?}", self.said.borrow());
+        panic!("timed out; the last update was {:?}", self.updates.borrow());
     }
 
     /// Waits for a response with exactly these servers, formatted as `name=address:port`.
-    pub(crate) async fn servers_are(&mut self, expected: &[&str]) -> Reading {
+    pub(crate) async fn wait_for_servers(&mut self, expected: &[&str]) -> SourceUpdate {
         let expected: Vec<_> = expected.iter().map(|&text| text.to_owned()).collect();
-        self.until(|result| {
+        self.wait_for(|result| {
             result
                 .as_ref()
                 .is_ok_and(|response| servers(response) == expected)
@@ -65,32 +65,32 @@ impl SourceWatcher {
     }
 
     /// Waits for a response that includes this server.
-    pub(crate) async fn has(&mut self, expected: &str) -> Reading {
-        let includes_server = |response: &Answer| servers(response).iter().any(|server| server == expected);
-        self.until(|result| result.as_ref().is_ok_and(includes_server)).await
+    pub(crate) async fn wait_for_server(&mut self, expected: &str) -> SourceUpdate {
+        let includes_server = |response: &SourceResponse| servers(response).iter().any(|server| server == expected);
+        self.wait_for(|result| result.as_ref().is_ok_and(includes_server)).await
     }
 
     /// Waits for an update whose count exceeds `count`.
-    pub(crate) async fn next_after(&mut self, count: u64) -> Reading {
+    pub(crate) async fn next_after(&mut self, count: u64) -> SourceUpdate {
         let update = self
-            .said
+            .updates
             .wait_for(|update| update.as_ref().is_some_and(|update| update.count > count));
-        let update = timeout(DEADLINE, update).await.expect("the source should send another update");
+        let update = timeout(WAIT_TIMEOUT, update).await.expect("the source should send another update");
         update.unwrap().clone().unwrap()
     }
 
-    pub(crate) async fn error(&mut self) -> SourceError {
-        self.until(Result::is_err).await.result.unwrap_err()
+    pub(crate) async fn wait_for_error(&mut self) -> SourceError {
+        self.wait_for(Result::is_err).await.result.unwrap_err()
     }
 
     /// Returns the latest update.
-    pub(crate) fn last(&self) -> Reading {
-        self.said.borrow().clone().unwrap()
+    pub(crate) fn last(&self) -> SourceUpdate {
+        self.updates.borrow().clone().unwrap()
     }
 
     pub(crate) async fn stop(self) {
         self.stop.cancel();
-        timeout(DEADLINE, self.task)
+        timeout(WAIT_TIMEOUT, self.task)
             .await
             .expect("the source should stop")
             .unwrap();
@@ -98,8 +98,8 @@ impl SourceWatcher {
 }
 
 /// Formats the servers of `response` as `name=address:port`, sorted by name.
-pub(crate) fn servers(response: &Answer) -> Vec<String> {
-    let servers = response.found.iter().map(|server| {
+pub(crate) fn servers(response: &SourceResponse) -> Vec<String> {
+    let servers = response.servers.iter().map(|server| {
         let port = server.port.unwrap_or_default();
         (
             server.id.clone(),

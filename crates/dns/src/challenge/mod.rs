@@ -6,59 +6,59 @@
 //! left behind.
 
 mod owner;
-mod place;
+mod locate;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
-use hafleet_kit::backoff::{Backoff, spread};
+use hafleet_kit::backoff::{Backoff, with_jitter};
 use hafleet_model::spec::DnsProvider;
 use tokio::time::{Instant, sleep};
 
-pub use owner::Owner;
+pub use owner::ChallengeOwner;
 
-use crate::provider::{Change, ChangeId, Provider, ProviderError, Zones};
+use crate::provider::{Change, ChangeId, Provider, ProviderError, ZoneLookup};
 use crate::record::{RecordData, RecordSet, RecordType};
-use place::{Known, Place, is_plain_text, values};
+use locate::{ZoneView, Location, is_simple_txt, values};
 
 /// The TTL of new challenge records, in seconds.
 const TTL: u32 = 10;
 
 /// The number of names per batch. Together with the values that they replace, this many fit within every provider's
 /// limits.
-const AT_ONCE: usize = 40;
+const MAX_NAMES_PER_BATCH: usize = 40;
 
 /// The number of attempts for a write that fails with a conflict or a transient error.
-const TRIES: u32 = 8;
+const MAX_ATTEMPTS: u32 = 8;
 
 /// The initial and the maximum delay between attempts.
-const PAUSES: (Duration, Duration) = (Duration::from_millis(250), Duration::from_secs(4));
+const BACKOFF_RANGE: (Duration, Duration) = (Duration::from_millis(250), Duration::from_secs(4));
 
 /// The time after which a write is assumed to have propagated to name servers that cannot be queried.
-const PATIENCE: Duration = Duration::from_secs(120);
+const PROPAGATION_TIMEOUT: Duration = Duration::from_secs(120);
 
 /// The digests that the ACME CA must find, keyed by domain without `*.`. A domain and its wildcard share an entry.
-pub type Proofs = BTreeMap<String, BTreeSet<String>>;
+pub type ChallengeDigests = BTreeMap<String, BTreeSet<String>>;
 
 /// A zone in which challenge records are written.
 pub struct ChallengeZone {
     provider: Arc<dyn Provider>,
-    owner: Owner,
+    owner: ChallengeOwner,
 }
 
 /// A handle for polling the propagation of challenge records.
 #[derive(Debug, Clone)]
-pub struct Written {
+pub struct WrittenChallenges {
     batches: Vec<Batch>,
-    at: Instant,
+    written_at: Instant,
 }
 
 /// An accepted batch and the TXT values that it wrote, keyed by record name.
 type Batch = (ChangeId, BTreeMap<String, BTreeSet<String>>);
 
 /// The current TXT set and the digests to add or remove, keyed by record name.
-type Places<'p> = BTreeMap<String, (Option<RecordSet>, BTreeSet<&'p String>)>;
+type Targets<'p> = BTreeMap<String, (Option<RecordSet>, BTreeSet<&'p String>)>;
 
 /// A failure to write or remove challenge records.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
@@ -70,7 +70,7 @@ pub enum ChallengeError {
         "a TXT record at {name} would stop {hidden} from resolving, because it resolves only \
          through {wildcard}; request a certificate for {wildcard}, or use `challenge: http`"
     )]
-    Hides {
+    ShadowsWildcard {
         name: String,
         hidden: String,
         wildcard: String,
@@ -80,13 +80,13 @@ pub enum ChallengeError {
         "{name} is not in the zone {zone}; set `zone` to the zone that contains the names, with no \
          CNAMEs that point outside it, or use `challenge: http`"
     )]
-    Elsewhere { name: String, zone: String },
+    OutsideZone { name: String, zone: String },
     /// Existing records prevent a plain TXT record at this name.
-    #[error("cannot create a TXT record at {name}: {why}")]
-    Taken { name: String, why: &'static str },
+    #[error("cannot create a TXT record at {name}: {reason}")]
+    Conflict { name: String, reason: &'static str },
     /// The challenge value is not a base64url-encoded SHA-256 digest.
     #[error("{found:?} is not a valid DNS-01 challenge digest")]
-    NoDigest { found: String },
+    InvalidDigest { found: String },
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -101,10 +101,10 @@ impl ChallengeZone {
     /// # Errors
     /// Fails if the zone does not exist or is ambiguous, or if the lookup fails.
     pub async fn open(
-        zones: &dyn Zones,
+        zones: &dyn ZoneLookup,
         provider: &DnsProvider,
         zone: &str,
-        owner: Owner,
+        owner: ChallengeOwner,
     ) -> Result<Self, ProviderError> {
         let provider = zones.open(provider, zone).await?;
         Ok(Self { provider, owner })
@@ -120,25 +120,25 @@ impl ChallengeZone {
     ///
     /// # Errors
     /// Fails if a name cannot be validated in this zone. Transient errors are retried for up to about 20 s first.
-    pub async fn put(&self, challenges: &Proofs) -> Result<Written, ChallengeError> {
+    pub async fn put(&self, challenges: &ChallengeDigests) -> Result<WrittenChallenges, ChallengeError> {
         let mut digests = challenges.values().flatten();
         if let Some(invalid) = digests.find(|value| !is_digest(value)) {
             let found = invalid.chars().take(100).collect();
-            return Err(ChallengeError::NoDigest { found });
+            return Err(ChallengeError::InvalidDigest { found });
         }
         let batches = self.edit(challenges, Edit::Put).await?;
         let at = Instant::now();
-        Ok(Written { batches, at })
+        Ok(WrittenChallenges { batches, written_at: at })
     }
 
     /// Returns whether the records have reached all name servers, so that the CA can be asked to validate them. Poll
     /// every second or two. Name servers that cannot be queried are ignored after two minutes.
-    pub async fn is_ready(&self, written: &Written) -> bool {
+    pub async fn is_ready(&self, written: &WrittenChallenges) -> bool {
         for (change, txt_values) in &written.batches {
-            match self.provider.is_everywhere(change, txt_values).await {
+            match self.provider.is_propagated(change, txt_values).await {
                 Ok(true) => {}
                 Ok(false) => return false,
-                Err(error) if written.at.elapsed() < PATIENCE => {
+                Err(error) if written.written_at.elapsed() < PROPAGATION_TIMEOUT => {
                     tracing::debug!(%error, "cannot query all name servers");
                     return false;
                 }
@@ -152,7 +152,7 @@ impl ChallengeZone {
     ///
     /// # Errors
     /// Fails if some records may remain. [`sweep`](Self::sweep) removes them later.
-    pub async fn remove(&self, challenges: &Proofs) -> Result<(), ChallengeError> {
+    pub async fn remove(&self, challenges: &ChallengeDigests) -> Result<(), ChallengeError> {
         self.edit(challenges, Edit::Remove).await.map(drop)
     }
 
@@ -165,12 +165,12 @@ impl ChallengeZone {
     /// # Errors
     /// Fails if some records may remain.
     pub async fn sweep(&self, keep: &BTreeSet<String>) -> Result<usize, ChallengeError> {
-        let (mut retries, mut swept) = (Tries::new(), 0);
+        let (mut retries, mut swept) = (Retries::new(), 0);
         loop {
             match self.sweep_once(keep).await {
                 Ok(0) => return Ok(swept),
                 Ok(count) => swept += count,
-                Err(error) => retries.failed(error).await?,
+                Err(error) => retries.wait_after(error).await?,
             }
         }
     }
@@ -178,30 +178,30 @@ impl ChallengeZone {
     /// Sweeps one batch of names and returns their number.
     async fn sweep_once(&self, keep: &BTreeSet<String>) -> Result<usize, ChallengeError> {
         let records = self.provider.records().await?;
-        let txt_sets = records.iter().filter(|set| is_plain_text(set));
+        let txt_sets = records.iter().filter(|set| is_simple_txt(set));
         let swept = txt_sets.filter_map(|set| {
-            let owned = values(set).iter().filter_map(|text| self.marked(text));
+            let owned = values(set).iter().filter_map(|text| self.marked_digest(text));
             let stale: Vec<_> = owned.filter(|value| !keep.contains(*value)).collect();
             let mut remaining = values(set).clone();
-            stale.iter().for_each(|value| self.take(&mut remaining, value));
-            (!stale.is_empty()).then(|| swap(&set.key.name, Some(set), remaining))
+            stale.iter().for_each(|value| self.remove_digest(&mut remaining, value));
+            (!stale.is_empty()).then(|| compare_and_swap(&set.key.name, Some(set), remaining))
         });
-        let swept: Vec<_> = swept.take(AT_ONCE).collect();
+        let swept: Vec<_> = swept.take(MAX_NAMES_PER_BATCH).collect();
         if !swept.is_empty() {
             self.provider.change(&swept.concat()).await?;
         }
         Ok(swept.len())
     }
 
-    async fn edit(&self, challenges: &Proofs, edit: Edit) -> Result<Vec<Batch>, ChallengeError> {
+    async fn edit(&self, challenges: &ChallengeDigests, edit: Edit) -> Result<Vec<Batch>, ChallengeError> {
         let entries: Vec<_> = challenges.iter().collect();
         let mut batches = Vec::new();
-        for chunk in entries.chunks(AT_ONCE) {
-            let mut retries = Tries::new();
+        for chunk in entries.chunks(MAX_NAMES_PER_BATCH) {
+            let mut retries = Retries::new();
             let batch = loop {
                 match self.edit_once(chunk, edit).await {
                     Ok(batch) => break batch,
-                    Err(error) => retries.failed(error).await?,
+                    Err(error) => retries.wait_after(error).await?,
                 }
             };
             batches.extend(batch);
@@ -215,21 +215,21 @@ impl ChallengeZone {
         challenges: &[(&String, &BTreeSet<String>)],
         edit: Edit,
     ) -> Result<Option<Batch>, ChallengeError> {
-        let targets = self.find(challenges, edit).await?;
+        let targets = self.resolve_targets(challenges, edit).await?;
         let (mut batch, mut txt_values) = (Vec::new(), BTreeMap::new());
         for (name, (set, digests)) in targets {
             let before = set.as_ref().map(values).cloned().unwrap_or_default();
             let mut after = before.clone();
             for digest in digests {
                 match edit {
-                    Edit::Put => after.extend([quoted(digest), quoted(&self.owner.mark(digest))]),
-                    Edit::Remove => self.take(&mut after, digest),
+                    Edit::Put => after.extend([quoted(digest), quoted(&self.owner.marker(digest))]),
+                    Edit::Remove => self.remove_digest(&mut after, digest),
                 }
             }
             // Rewrite values that already exist, because propagation can only be tracked for a change that this node
             // made.
             if edit == Edit::Put || before != after {
-                batch.extend(swap(&name, set.as_ref(), after.clone()));
+                batch.extend(compare_and_swap(&name, set.as_ref(), after.clone()));
                 txt_values.insert(name, after);
             }
         }
@@ -242,20 +242,20 @@ impl ChallengeZone {
 
     /// Resolves each domain to the name of its TXT record, reading the zone as needed. Several domains can resolve to
     /// the same name through CNAMEs.
-    async fn find<'p>(
+    async fn resolve_targets<'p>(
         &self,
         challenges: &[(&String, &'p BTreeSet<String>)],
         edit: Edit,
-    ) -> Result<Places<'p>, ChallengeError> {
-        let mut view = Known::default();
+    ) -> Result<Targets<'p>, ChallengeError> {
+        let mut view = ZoneView::default();
         loop {
             let (mut targets, mut unread) = (BTreeMap::new(), BTreeSet::new());
             for (domain, digests) in challenges {
-                match view.place(domain)? {
-                    Place::Ask(names) => unread.extend(names),
-                    Place::Found(name, set) => {
+                match view.locate(domain)? {
+                    Location::Unread(names) => unread.extend(names),
+                    Location::Found(name, set) => {
                         if edit == Edit::Put {
-                            unread.extend(view.guard(&name)?);
+                            unread.extend(view.check_shadowing(&name)?);
                         }
                         let entry = targets.entry(name).or_insert((set, BTreeSet::new()));
                         entry.1.extend(digests.iter());
@@ -266,34 +266,34 @@ impl ChallengeZone {
                 return Ok(targets);
             }
             let excerpt = self.provider.records_at(&unread).await?;
-            view.learn(unread, excerpt);
+            view.merge(unread, excerpt);
         }
     }
 
     /// Returns the digest in `text`, a quoted TXT value, if it is one of this fleet's markers.
-    fn marked<'t>(&self, text: &'t str) -> Option<&'t str> {
-        self.owner.marked(text.trim_matches('"'))
+    fn marked_digest<'t>(&self, text: &'t str) -> Option<&'t str> {
+        self.owner.parse_marker(text.trim_matches('"'))
     }
 
     /// Removes `digest` and its marker from `txt_values`.
-    fn take(&self, txt_values: &mut BTreeSet<String>, digest: &str) {
+    fn remove_digest(&self, txt_values: &mut BTreeSet<String>, digest: &str) {
         let value = quoted(digest);
-        txt_values.retain(|text| *text != value && self.marked(text) != Some(digest));
+        txt_values.retain(|text| *text != value && self.marked_digest(text) != Some(digest));
     }
 }
 
 /// The retry state of one write.
-struct Tries {
+struct Retries {
     backoff: Backoff,
-    left: u32,
+    remaining: u32,
 }
 
-impl Tries {
+impl Retries {
     fn new() -> Self {
-        let (initial, max) = PAUSES;
+        let (initial, max) = BACKOFF_RANGE;
         Self {
             backoff: Backoff::new(initial, max),
-            left: TRIES,
+            remaining: MAX_ATTEMPTS,
         }
     }
 
@@ -301,25 +301,25 @@ impl Tries {
     ///
     /// # Errors
     /// Returns `error` if it is permanent or no attempts remain.
-    async fn failed(&mut self, error: ChallengeError) -> Result<(), ChallengeError> {
-        use ProviderError::{Broken, Rejected, Throttled, Unknown};
-        self.left = self.left.saturating_sub(1);
+    async fn wait_after(&mut self, error: ChallengeError) -> Result<(), ChallengeError> {
+        use ProviderError::{ServerError, Rejected, Throttled, Unreachable};
+        self.remaining = self.remaining.saturating_sub(1);
         let (
             ChallengeError::Provider(
-                Rejected { .. } | Throttled { .. } | Unknown { .. } | Broken { .. },
+                Rejected { .. } | Throttled { .. } | Unreachable { .. } | ServerError { .. },
             ),
             1..,
-        ) = (&error, self.left)
+        ) = (&error, self.remaining)
         else {
             return Err(error);
         };
-        sleep(spread(self.backoff.failed(), rand::random())).await;
+        sleep(with_jitter(self.backoff.next_delay(), rand::random())).await;
         Ok(())
     }
 }
 
 /// Returns the changes that replace the TXT values at `name` with `after`, provided that the set still equals `before`.
-fn swap(name: &str, before: Option<&RecordSet>, after: BTreeSet<String>) -> Vec<Change> {
+fn compare_and_swap(name: &str, before: Option<&RecordSet>, after: BTreeSet<String>) -> Vec<Change> {
     let ttl = match before.map(|set| &set.data) {
         Some(RecordData::Values { ttl, .. }) => *ttl,
         _ => TTL,

@@ -7,29 +7,29 @@ const HERITAGE: &str = "heritage=hafleet";
 
 /// The fleet that writes challenge records.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Owner {
+pub struct ChallengeOwner {
     pub fleet: FleetName,
-    /// The fingerprints of the fleet's trusted root CAs, as in [`Claimant`](crate::lease::Claimant). New markers
+    /// The fingerprints of the fleet's trusted root CAs, as in [`Claimant`](crate::evaluate_lease::Claimant). New markers
     /// contain the first.
-    pub authorities: Vec<String>,
+    pub ca_fingerprints: Vec<String>,
 }
 
-impl Owner {
+impl ChallengeOwner {
     /// Returns the marker that accompanies `value`.
-    pub(super) fn mark(&self, value: &str) -> String {
-        self.claim(self.authorities.first()) + value
+    pub(super) fn marker(&self, value: &str) -> String {
+        self.marker_prefix(self.ca_fingerprints.first()) + value
     }
 
     /// Returns the value that `text` marks, if `text` is one of this fleet's markers.
-    pub(super) fn marked<'a>(&self, text: &'a str) -> Option<&'a str> {
-        let fingerprints = self.authorities.iter().map(Some);
-        let prefixes = fingerprints.chain([None]).map(|fingerprint| self.claim(fingerprint));
+    pub(super) fn parse_marker<'a>(&self, text: &'a str) -> Option<&'a str> {
+        let fingerprints = self.ca_fingerprints.iter().map(Some);
+        let prefixes = fingerprints.chain([None]).map(|fingerprint| self.marker_prefix(fingerprint));
         prefixes
             .into_iter()
             .find_map(|prefix| text.strip_prefix(&prefix))
     }
 
-    fn claim(&self, fingerprint: Option<&String>) -> String {
+    fn marker_prefix(&self, fingerprint: Option<&String>) -> String {
         let authority = fingerprint.map(|authority| format!("authority={authority},"));
         let authority = authority.unwrap_or_default();
         format!("{HERITAGE},fleet={},{authority}for=", self.fleet)
@@ -40,31 +40,31 @@ impl Owner {
 mod tests {
     use super::*;
 
-    fn owner(fleet: &str, fingerprints: &[&str]) -> Owner {
-        Owner {
+    fn owner(fleet: &str, fingerprints: &[&str]) -> ChallengeOwner {
+        ChallengeOwner {
             fleet: FleetName::new(fleet).unwrap(),
-            authorities: fingerprints.iter().map(ToString::to_string).collect(),
+            ca_fingerprints: fingerprints.iter().map(ToString::to_string).collect(),
         }
     }
 
     #[test]
     fn only_own_markers_are_recognised() {
         let shop = owner("shop", &["a1", "a2"]);
-        let marker = shop.mark("x_-Y");
+        let marker = shop.marker("x_-Y");
         assert_eq!(marker, "heritage=hafleet,fleet=shop,authority=a1,for=x_-Y");
-        assert_eq!(shop.marked(&marker), Some("x_-Y"));
+        assert_eq!(shop.parse_marker(&marker), Some("x_-Y"));
         // The root CA was rotated.
-        assert_eq!(owner("shop", &["a2", "a1"]).marked(&marker), Some("x_-Y"));
+        assert_eq!(owner("shop", &["a2", "a1"]).parse_marker(&marker), Some("x_-Y"));
         let others = [
-            owner("shop", &["a3"]).mark("x"),
-            owner("site", &["a1"]).mark("x"),
+            owner("shop", &["a3"]).marker("x"),
+            owner("site", &["a1"]).marker("x"),
             "v=spf1 -all".to_owned(),
             "heritage=hafleet,fleet=shop,term=1,leader=a".to_owned(),
         ];
         for other in others {
-            assert_eq!(shop.marked(&other), None, "{other}");
+            assert_eq!(shop.parse_marker(&other), None, "{other}");
         }
         let without_ca = owner("shop", &[]);
-        assert_eq!(without_ca.marked(&without_ca.mark("x")), Some("x"));
+        assert_eq!(without_ca.parse_marker(&without_ca.marker("x")), Some("x"));
     }
 }

@@ -12,69 +12,69 @@ use tokio::task::JoinHandle;
 use tokio::time::Instant;
 
 use super::decide::{Action, Decision, Decisions};
-use crate::checks::{CheckKey, Kept, WantedCheck};
+use crate::checks::{CheckKey, CheckSyncResult, DesiredCheck};
 use crate::lease::Lease;
 use crate::provider::{Provider, ProviderError};
 
 /// The interval at which health checks are verified while the desired checks are unchanged.
-const CHECKS_EVERY: Duration = Duration::from_secs(3600);
+const RESYNC_INTERVAL: Duration = Duration::from_secs(3600);
 
 /// The delay after the first failure. Each further failure doubles it.
-const FIRST_PAUSE: Duration = Duration::from_secs(5);
+const INITIAL_BACKOFF: Duration = Duration::from_secs(5);
 
 /// The maximum delay, which bounds how long a raised quota or a corrected IAM policy goes unnoticed.
-const LONGEST_PAUSE: Duration = Duration::from_secs(600);
+const MAX_BACKOFF: Duration = Duration::from_secs(600);
 
 /// The interval at which a running task is polled for its result.
-const SOON: Duration = Duration::from_millis(250);
+const TASK_POLL_INTERVAL: Duration = Duration::from_millis(250);
 
 /// Creates, updates and deletes the health checks of one zone.
-pub(super) struct CheckKeeper {
+pub(super) struct CheckReconciler {
     /// The desired checks at the time of the last sync.
-    wanted: Vec<WantedCheck>,
+    desired: Vec<DesiredCheck>,
     /// The IDs of the existing checks, or `None` while they are unknown.
     ids: Option<BTreeMap<CheckKey, String>>,
-    looked_at: Option<Instant>,
+    synced_at: Option<Instant>,
     /// Whether unused checks may exist.
-    has_leftovers: bool,
-    work: Option<Work>,
-    pauses: Backoff,
+    needs_pruning: bool,
+    running: Option<CheckTask>,
+    backoff: Backoff,
     not_before: Option<Instant>,
     error: Option<String>,
 }
 
 /// A background task that is aborted on drop, so that it stops when the node loses leadership.
-struct Work {
-    task: JoinHandle<Result<Done, ProviderError>>,
+struct CheckTask {
+    task: JoinHandle<Result<TaskOutcome, ProviderError>>,
 }
 
-enum Done {
-    Kept(Vec<WantedCheck>, Kept),
-    Dropped,
+enum TaskOutcome {
+    Synced(Vec<DesiredCheck>, CheckSyncResult),
+    Pruned,
 }
 
-impl Drop for Work {
+impl Drop for CheckTask {
     fn drop(&mut self) {
         self.task.abort();
     }
 }
 
-impl Default for CheckKeeper {
+impl Default for CheckReconciler {
     fn default() -> Self {
         Self {
-            wanted: Vec::new(),
+            desired: Vec::new(),
             ids: None,
-            looked_at: None,
-            has_leftovers: false,
-            work: None,
-            pauses: Backoff::new(FIRST_PAUSE, LONGEST_PAUSE),
+            synced_at: None,
+            needs_pruning: false,
+            running: None,
+            backoff: Backoff::new(INITIAL_BACKOFF, MAX_BACKOFF),
             not_before: None,
             error: None,
         }
     }
 }
 
-impl CheckKeeper {
+impl CheckReconciler {
     /// Returns the IDs of the existing checks, or `None` while they are unknown.
     pub(super) fn ids(&self) -> Option<&BTreeMap<CheckKey, String>> {
         self.ids.as_ref()
@@ -86,81 +86,81 @@ impl CheckKeeper {
     }
 
     /// Forces a resync, because a deleted check may be the reason why records were rejected.
-    pub(super) fn doubt(&mut self) {
-        self.looked_at = None;
+    pub(super) fn invalidate(&mut self) {
+        self.synced_at = None;
     }
 
     /// Returns the time at which to poll the running task or to retry.
-    pub(super) fn due(&self, now: Instant) -> Option<Instant> {
-        match &self.work {
-            Some(_) => Some(now + SOON),
+    pub(super) fn next_poll_at(&self, now: Instant) -> Option<Instant> {
+        match &self.running {
+            Some(_) => Some(now + TASK_POLL_INTERVAL),
             None => self.not_before.filter(|at| *at > now),
         }
     }
 
     /// Collects the result of a finished task. Returns whether decisions may have to be recomputed.
-    pub(super) fn look(&mut self) -> bool {
-        let Some(running) = &mut self.work else {
+    pub(super) fn collect_result(&mut self) -> bool {
+        let Some(running) = &mut self.running else {
             return false;
         };
         let Some(outcome) = (&mut running.task).now_or_never() else {
             return false;
         };
-        self.work = None;
+        self.running = None;
         match outcome {
-            Ok(Ok(Done::Kept(desired, result))) => self.kept(desired, result),
-            Ok(Ok(Done::Dropped)) => {
-                self.has_leftovers = false;
-                self.went_well();
+            Ok(Ok(TaskOutcome::Synced(desired, result))) => self.record_sync(desired, result),
+            Ok(Ok(TaskOutcome::Pruned)) => {
+                self.needs_pruning = false;
+                self.record_success();
             }
-            Ok(Err(error)) => self.failed(&error),
+            Ok(Err(error)) => self.record_failure(&error),
             // The task was aborted or panicked, so start it again later.
-            Err(_) => self.not_before = Some(Instant::now() + FIRST_PAUSE),
+            Err(_) => self.not_before = Some(Instant::now() + INITIAL_BACKOFF),
         }
         true
     }
 
-    fn kept(&mut self, desired: Vec<WantedCheck>, result: Kept) {
+    fn record_sync(&mut self, desired: Vec<DesiredCheck>, result: CheckSyncResult) {
         let is_complete = desired.iter().all(|check| result.ids.contains_key(&check.key));
-        self.wanted = desired;
+        self.desired = desired;
         self.ids = Some(result.ids);
-        self.looked_at = Some(Instant::now());
-        self.has_leftovers = true;
-        match &result.trouble {
-            Some(error) => self.failed(error),
-            None => self.went_well(),
+        self.synced_at = Some(Instant::now());
+        self.needs_pruning = true;
+        match &result.error {
+            Some(error) => self.record_failure(error),
+            None => self.record_success(),
         }
-        let delay = result.rest_after.or((!is_complete).then_some(FIRST_PAUSE));
+        let delay = result.retry_after.or((!is_complete).then_some(INITIAL_BACKOFF));
         if let Some(delay) = delay {
             let at = Instant::now() + delay;
             self.not_before = Some(self.not_before.map_or(at, |earlier| earlier.max(at)));
         }
     }
 
-    fn went_well(&mut self) {
+    fn record_success(&mut self) {
         self.error = None;
         self.not_before = None;
-        self.pauses.reset();
+        self.backoff.reset();
     }
 
-    fn failed(&mut self, error: &ProviderError) {
+    fn record_failure(&mut self, error: &ProviderError) {
         tracing::warn!(%error, "failed to update health checks");
         self.error = Some(format!("failed to update health checks: {error}"));
-        self.not_before = Some(Instant::now() + self.pauses.failed());
+        self.not_before = Some(Instant::now() + self.backoff.next_delay());
     }
 
     /// Schedules pruning if the records use health checks from an earlier leader's spec. Call this before writing,
     /// because the write removes the references to those checks.
-    pub(super) fn note(&mut self, decisions: &Decisions) {
+    pub(super) fn detect_inherited_checks(&mut self, decisions: &Decisions) {
         let has_no_checks = decisions.checks.is_empty() && self.ids.is_none();
-        if has_no_checks && are_published(&decisions.names) {
+        if has_no_checks && any_uses_checks(&decisions.names) {
             self.ids = Some(BTreeMap::new());
-            self.has_leftovers = true;
+            self.needs_pruning = true;
         }
     }
 
     /// Starts a sync or a pruning task if one is needed, without waiting for it.
-    pub(super) fn go_on(
+    pub(super) fn spawn_if_needed(
         &mut self,
         provider: &Arc<dyn Provider>,
         fleet: &FleetName,
@@ -171,51 +171,51 @@ impl CheckKeeper {
             // Obsolete checks are deleted later, after the records that use them.
             let previous_count = ids.len();
             ids.retain(|key, _| desired.iter().any(|check| check.key == *key));
-            self.has_leftovers |= ids.len() < previous_count;
+            self.needs_pruning |= ids.len() < previous_count;
         }
         let now = Instant::now();
-        if self.work.is_some() || self.not_before.is_some_and(|at| now < at) {
+        if self.running.is_some() || self.not_before.is_some_and(|at| now < at) {
             return;
         }
         let (provider, fleet) = (Arc::clone(provider), fleet.clone());
-        if self.is_wanting(desired, now) {
+        if self.needs_sync(desired, now) {
             let desired = desired.clone();
             let sync = async move {
-                let result = provider.keep_checks(&fleet, &desired).await?;
-                Ok(Done::Kept(desired, result))
+                let result = provider.sync_checks(&fleet, &desired).await?;
+                Ok(TaskOutcome::Synced(desired, result))
             };
             let task = tokio::spawn(sync);
-            self.work = Some(Work { task });
-        } else if self.has_leftovers && are_settled(&decisions.names) {
+            self.running = Some(CheckTask { task });
+        } else if self.needs_pruning && are_settled(&decisions.names) {
             // Keep the checks that current records use, because a rejected change leaves those records in place.
-            let sets = decisions.names.iter().flat_map(|name| &name.present.sets);
+            let sets = decisions.names.iter().flat_map(|name| &name.current.sets);
             let used = sets.filter_map(|set| set.health_check.clone());
             let ids = self.ids.iter().flat_map(BTreeMap::values);
             let keep = ids.cloned().chain(used).collect();
             let prune = async move {
-                provider.drop_checks(&fleet, &keep).await?;
-                Ok(Done::Dropped)
+                provider.prune_checks(&fleet, &keep).await?;
+                Ok(TaskOutcome::Pruned)
             };
             let task = tokio::spawn(prune);
-            self.work = Some(Work { task });
+            self.running = Some(CheckTask { task });
         }
     }
 
     /// Returns whether a desired check is missing or outdated, or a periodic resync is due.
-    fn is_wanting(&self, desired: &[WantedCheck], now: Instant) -> bool {
-        let is_stale = |at: Instant| now.saturating_duration_since(at) >= CHECKS_EVERY;
-        let is_synced = |check: &WantedCheck| {
+    fn needs_sync(&self, desired: &[DesiredCheck], now: Instant) -> bool {
+        let is_stale = |at: Instant| now.saturating_duration_since(at) >= RESYNC_INTERVAL;
+        let is_synced = |check: &DesiredCheck| {
             let ids = self.ids.as_ref();
-            self.wanted.contains(check) && ids.is_some_and(|ids| ids.contains_key(&check.key))
+            self.desired.contains(check) && ids.is_some_and(|ids| ids.contains_key(&check.key))
         };
-        !desired.is_empty() && (self.looked_at.is_none_or(is_stale) || !desired.iter().all(is_synced))
+        !desired.is_empty() && (self.synced_at.is_none_or(is_stale) || !desired.iter().all(is_synced))
     }
 }
 
 /// Returns whether any record that this leader may write uses a health check.
-fn are_published(names: &[Decision]) -> bool {
+fn any_uses_checks(names: &[Decision]) -> bool {
     names.iter().any(|decision| {
-        let mut sets = decision.present.sets.iter();
+        let mut sets = decision.current.sets.iter();
         decision.lease.may_write() && sets.any(|set| set.health_check.is_some())
     })
 }
@@ -223,6 +223,6 @@ fn are_published(names: &[Decision]) -> bool {
 /// Returns whether this leader controls all names and no change is pending.
 fn are_settled(names: &[Decision]) -> bool {
     names.iter().all(|decision| {
-        matches!(decision.lease, Lease::Held | Lease::Free) && decision.action == Action::Rest
+        matches!(decision.lease, Lease::Held | Lease::Free) && decision.action == Action::Skip
     })
 }

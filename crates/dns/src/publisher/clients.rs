@@ -5,7 +5,7 @@ use std::sync::Arc;
 use tokio::time::Instant;
 
 use super::SpecZone;
-use super::pause::Pause;
+use super::retry::RetryState;
 use crate::provider::{Provider, ProviderError};
 use crate::record::RecordSet;
 
@@ -23,7 +23,7 @@ pub(super) struct ZoneClient {
     /// The spec zones that use this client's key.
     spec_zones: Vec<SpecZone>,
     /// The backoff after a denial. It is only used if the zone has other clients.
-    pub(super) pause: Pause,
+    pub(super) retry: RetryState,
 }
 
 impl ZoneClient {
@@ -31,13 +31,13 @@ impl ZoneClient {
         Self {
             provider,
             spec_zones: Vec::new(),
-            pause: Pause::default(),
+            retry: RetryState::default(),
         }
     }
 
     /// Returns the error message if the client is backing off at `now`.
-    pub(super) fn refusal(&self, now: Instant) -> Option<String> {
-        let (at, error) = self.pause.until()?;
+    pub(super) fn denial(&self, now: Instant) -> Option<String> {
+        let (at, error) = self.retry.last_failure()?;
         (now < at).then(|| error.to_string())
     }
 }
@@ -59,7 +59,7 @@ impl ZoneClients {
         std::iter::once(&mut self.first).chain(&mut self.others)
     }
 
-    pub(super) fn is_only_one(&self) -> bool {
+    pub(super) fn has_single_client(&self) -> bool {
         self.others.is_empty()
     }
 
@@ -68,7 +68,7 @@ impl ZoneClients {
     }
 
     /// Registers `provider` as the client for `spec_zone`. Returns whether its identity is new.
-    pub(super) fn open(&mut self, spec_zone: SpecZone, provider: Arc<dyn Provider>) -> bool {
+    pub(super) fn register(&mut self, spec_zone: SpecZone, provider: Arc<dyn Provider>) -> bool {
         let existing = self
             .iter_mut()
             .find(|client| client.provider.identity() == provider.identity());
@@ -84,7 +84,7 @@ impl ZoneClients {
 
     /// Drops the clients that the spec no longer uses. If it uses none, all are kept, because releasing names needs a
     /// client.
-    pub(super) fn close_unless(&mut self, is_in_spec: impl Fn(&SpecZone) -> bool) {
+    pub(super) fn retain_used(&mut self, is_in_spec: impl Fn(&SpecZone) -> bool) {
         for client in self.iter_mut() {
             client.spec_zones.retain(&is_in_spec);
         }
@@ -102,19 +102,19 @@ impl ZoneClients {
     }
 
     /// Returns the error of a client that is backing off at `now`.
-    pub(super) fn trouble(&self, now: Instant) -> Option<ProviderError> {
-        let mut backing_off = self.iter().filter(|client| client.pause.lasts(now));
-        backing_off.find_map(|client| client.pause.until().map(|(_, error)| error.clone()))
+    pub(super) fn backoff_error(&self, now: Instant) -> Option<ProviderError> {
+        let mut backing_off = self.iter().filter(|client| client.retry.is_backing_off(now));
+        backing_off.find_map(|client| client.retry.last_failure().map(|(_, error)| error.clone()))
     }
 
     /// Returns the client for `spec_zone`, or the first client if there is none.
-    pub(super) fn of(&self, spec_zone: &SpecZone) -> &ZoneClient {
+    pub(super) fn for_zone(&self, spec_zone: &SpecZone) -> &ZoneClient {
         let mut clients = self.iter();
         let client = clients.find(|client| client.spec_zones.contains(spec_zone));
         client.unwrap_or(&self.first)
     }
 
-    pub(super) fn named(&mut self, identity: &str) -> Option<&mut ZoneClient> {
+    pub(super) fn by_identity(&mut self, identity: &str) -> Option<&mut ZoneClient> {
         let mut clients = self.iter_mut();
         clients.find(|client| client.provider.identity() == identity)
     }
@@ -122,7 +122,7 @@ impl ZoneClients {
     /// Reads the zone, falling back to the other clients if the current reader is denied.
     pub(super) async fn records(&mut self) -> Result<Vec<RecordSet>, ProviderError> {
         let denial = match self.reader.records().await {
-            Err(error @ ProviderError::Refused { .. }) => error,
+            Err(error @ ProviderError::Denied { .. }) => error,
             other => return other,
         };
         let others = self.iter().map(|client| &client.provider);

@@ -5,17 +5,17 @@
 //! [`RoundReport::next_round_in`]. Rounds are cancel-safe: the next round reads the zone to learn the outcome of an
 //! interrupted write.
 
-mod before;
+mod current;
 mod checks;
 mod clients;
 mod decide;
-mod keeper;
-mod memory;
-mod operate;
-mod pause;
+mod reconciler;
+mod name_state;
+mod operations;
+mod retry;
 mod read_back;
 mod status;
-mod words;
+mod messages;
 mod write;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -30,20 +30,20 @@ use tokio::time::Instant;
 
 use crate::budget::Budget;
 use crate::lease::Claimant;
-use crate::provider::{ProviderError, Zones};
-use crate::service::NodeEvidence;
-use keeper::ZoneKeeper;
-use pause::Pause;
+use crate::provider::{ProviderError, ZoneLookup};
+use crate::service::NodeObservation;
+use reconciler::ZoneReconciler;
+use retry::RetryState;
 
-pub use operate::OperateError;
-pub use status::{LastChange, NamePlan, NameStatus, Rival, Round};
+pub use operations::OperationError;
+pub use status::{LastChange, NamePlan, NameStatus, Rival, RoundReport};
 
 /// The input of one round. Build it immediately before the round, because a stale claimant may no longer be the leader.
 #[derive(Debug, Clone)]
 pub struct PublicationInput {
     pub claimant: Claimant,
     /// All members of the fleet, including dead ones. A node that is missing here is not kept in DNS.
-    pub nodes: BTreeMap<NodeId, NodeEvidence>,
+    pub nodes: BTreeMap<NodeId, NodeObservation>,
     /// The `dns` section of the spec.
     pub publication: Publication,
     /// The ports on which HAProxy terminates TLS.
@@ -58,7 +58,7 @@ pub(super) struct SpecZone {
 }
 
 impl SpecZone {
-    pub(super) fn of(record: &PublishedName) -> Self {
+    pub(super) fn from_record(record: &PublishedName) -> Self {
         Self {
             provider: record.provider.clone(),
             zone: record.zone.clone(),
@@ -71,57 +71,57 @@ impl SpecZone {
 /// The state is valid for one term: create a publisher when the node becomes leader, and drop it when the node loses
 /// leadership.
 pub struct Publisher {
-    zones: Arc<dyn Zones>,
+    zones: Arc<dyn ZoneLookup>,
     budget: Budget,
-    spec_zones: Vec<OpenedZone>,
-    keepers: BTreeMap<String, ZoneKeeper>,
+    spec_zones: Vec<ZoneEntry>,
+    reconcilers: BTreeMap<String, ZoneReconciler>,
     rng: StdRng,
 }
 
 /// A zone in the spec and the state of its lookup.
-struct OpenedZone {
+struct ZoneEntry {
     spec_zone: SpecZone,
     /// The provider's ID of the zone, or `None` until the lookup succeeds.
-    zone: Option<String>,
-    pause: Pause,
+    zone_id: Option<String>,
+    retry: RetryState,
 }
 
 impl Publisher {
     /// Creates a publisher. `budget` must be the budget that the providers from `zones` use; each round sets its rate
     /// from the spec.
-    pub fn new(zones: Arc<dyn Zones>, budget: Budget) -> Self {
+    pub fn new(zones: Arc<dyn ZoneLookup>, budget: Budget) -> Self {
         Self::seeded(zones, budget, rand::random())
     }
 
     /// Creates a deterministic publisher for simulations. Each writer needs a different `seed`, because the random
     /// nonces distinguish their writes.
-    pub fn seeded(zones: Arc<dyn Zones>, budget: Budget, seed: u64) -> Self {
+    pub fn seeded(zones: Arc<dyn ZoneLookup>, budget: Budget, seed: u64) -> Self {
         Self {
             zones,
             budget,
             spec_zones: Vec::new(),
-            keepers: BTreeMap::new(),
+            reconcilers: BTreeMap::new(),
             rng: StdRng::seed_from_u64(seed),
         }
     }
 
     /// Reconciles all zones once. Errors are reported for the affected names and zones, so the round itself never
     /// fails.
-    pub async fn round(&mut self, input: &PublicationInput) -> Round {
+    pub async fn run_round(&mut self, input: &PublicationInput) -> RoundReport {
         let spec_names = self.prepare(input).await;
-        let all_zones_open = self.is_whole();
+        let all_zones_open = self.are_all_zones_open();
         let no_names = Vec::new();
         let mut rival_lease = None;
-        if !input.claimant.has_majority {
-            let leases = self.keepers.iter_mut().map(|(zone, reconciler)| {
+        if !input.claimant.has_quorum {
+            let leases = self.reconcilers.iter_mut().map(|(zone, reconciler)| {
                 reconciler.longest_lease(input, spec_names.get(zone).unwrap_or(&no_names), all_zones_open)
             });
             rival_lease = join_all(leases).await.into_iter().flatten().max();
         }
-        let reconciliations = self.keepers.iter_mut().map(|(zone, reconciler)| {
+        let reconciliations = self.reconcilers.iter_mut().map(|(zone, reconciler)| {
             let spec_names = spec_names.get(zone).unwrap_or(&no_names);
             reconciler.rival_lease = rival_lease;
-            reconciler.round(input, spec_names, all_zones_open)
+            reconciler.run_round(input, spec_names, all_zones_open)
         });
         join_all(reconciliations).await;
         self.report(input, &spec_names)
@@ -130,95 +130,95 @@ impl Publisher {
     /// Opens any new zones of the spec, and returns the spec's names grouped by zone ID.
     async fn prepare(&mut self, input: &PublicationInput) -> BTreeMap<String, Vec<PublishedName>> {
         let records = &input.publication.records;
-        self.budget.set(input.publication.requests_per_second);
+        self.budget.set_rate(input.publication.requests_per_second);
         let is_in_spec = |spec_zone: &SpecZone| {
             records
                 .iter()
-                .any(|record| SpecZone::of(record) == *spec_zone)
+                .any(|record| SpecZone::from_record(record) == *spec_zone)
         };
         self.spec_zones.retain(|entry| is_in_spec(&entry.spec_zone));
         for record in records {
-            let spec_zone = SpecZone::of(record);
+            let spec_zone = SpecZone::from_record(record);
             if !self
                 .spec_zones
                 .iter()
                 .any(|entry| entry.spec_zone == spec_zone)
             {
-                self.spec_zones.push(OpenedZone {
+                self.spec_zones.push(ZoneEntry {
                     spec_zone,
-                    zone: None,
-                    pause: Pause::default(),
+                    zone_id: None,
+                    retry: RetryState::default(),
                 });
             }
         }
         for index in 0..self.spec_zones.len() {
-            self.open(index).await;
+            self.open_zone(index).await;
         }
         // A zone that was removed from the spec is kept only until the fleet's names in it are released.
-        self.keepers.retain(|zone, reconciler| {
+        self.reconcilers.retain(|zone, reconciler| {
             let mut entries = self.spec_zones.iter();
-            entries.any(|entry| entry.zone.as_ref() == Some(zone))
+            entries.any(|entry| entry.zone_id.as_ref() == Some(zone))
                 || (reconciler.has_owned_names(input) && !reconciler.is_deleted())
         });
-        for reconciler in self.keepers.values_mut() {
-            reconciler.clients.close_unless(is_in_spec);
+        for reconciler in self.reconcilers.values_mut() {
+            reconciler.clients.retain_used(is_in_spec);
         }
         let mut spec_names: BTreeMap<String, Vec<PublishedName>> = BTreeMap::new();
         for record in records {
-            let spec_zone = SpecZone::of(record);
+            let spec_zone = SpecZone::from_record(record);
             let entry = self
                 .spec_zones
                 .iter()
                 .find(|entry| entry.spec_zone == spec_zone);
-            if let Some(zone) = entry.and_then(|entry| entry.zone.clone()) {
+            if let Some(zone) = entry.and_then(|entry| entry.zone_id.clone()) {
                 spec_names.entry(zone).or_default().push(record.clone());
             }
         }
         spec_names
     }
 
-    async fn open(&mut self, index: usize) {
+    async fn open_zone(&mut self, index: usize) {
         let Some(entry) = self.spec_zones.get_mut(index) else {
             return;
         };
         let now = Instant::now();
         // A hosted zone that was deleted and created again has a new ID, so the name is looked up again before each retry.
-        let reconciler = entry.zone.as_ref().and_then(|zone| self.keepers.get(zone));
-        let is_stale = reconciler.is_some_and(|reconciler| reconciler.is_deleted() && !reconciler.pause.lasts(now));
-        if (entry.zone.is_some() && !is_stale) || entry.pause.lasts(now) {
+        let reconciler = entry.zone_id.as_ref().and_then(|zone| self.reconcilers.get(zone));
+        let is_stale = reconciler.is_some_and(|reconciler| reconciler.is_deleted() && !reconciler.retry.is_backing_off(now));
+        if (entry.zone_id.is_some() && !is_stale) || entry.retry.is_backing_off(now) {
             return;
         }
         let lookup = self
             .zones
             .open(&entry.spec_zone.provider, &entry.spec_zone.zone);
         match lookup.await {
-            Ok(provider) if entry.zone.as_deref() == Some(provider.zone()) => {}
+            Ok(provider) if entry.zone_id.as_deref() == Some(provider.zone()) => {}
             Ok(provider) => {
                 let zone = provider.zone().to_owned();
-                entry.zone = Some(zone.clone());
-                entry.pause.end();
+                entry.zone_id = Some(zone.clone());
+                entry.retry.reset();
                 let spec_zone = entry.spec_zone.clone();
                 let seed = self.rng.next_u64();
-                let new_reconciler = || ZoneKeeper::new(Arc::clone(&provider), StdRng::seed_from_u64(seed));
-                let reconciler = self.keepers.entry(zone).or_insert_with(new_reconciler);
-                if reconciler.clients.open(spec_zone, provider) {
+                let new_reconciler = || ZoneReconciler::new(Arc::clone(&provider), StdRng::seed_from_u64(seed));
+                let reconciler = self.reconcilers.entry(zone).or_insert_with(new_reconciler);
+                if reconciler.clients.register(spec_zone, provider) {
                     // The new client may have permissions that the others lack, so retry immediately.
-                    reconciler.pause.end();
+                    reconciler.retry.reset();
                 }
             }
-            Err(error) => self.not_opened(index, &error),
+            Err(error) => self.record_lookup_failure(index, &error),
         }
     }
 
-    fn not_opened(&mut self, index: usize, error: &ProviderError) {
+    fn record_lookup_failure(&mut self, index: usize, error: &ProviderError) {
         let jitter = f64::from(self.rng.next_u32()) / f64::from(u32::MAX);
         if let Some(entry) = self.spec_zones.get_mut(index) {
             tracing::warn!(zone = entry.spec_zone.zone, %error, "zone lookup failed");
-            entry.pause.begin(error, jitter);
+            entry.retry.record_failure(error, jitter);
         }
     }
 
-    fn is_whole(&self) -> bool {
-        self.spec_zones.iter().all(|entry| entry.zone.is_some())
+    fn are_all_zones_open(&self) -> bool {
+        self.spec_zones.iter().all(|entry| entry.zone_id.is_some())
     }
 }

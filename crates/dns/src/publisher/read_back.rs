@@ -6,7 +6,7 @@ use std::time::{Duration, SystemTime};
 use tokio::time::Instant;
 
 use super::PublicationInput;
-use super::keeper::ZoneKeeper;
+use super::reconciler::ZoneReconciler;
 use crate::fence::Ownership;
 use crate::provider::ProviderError;
 use crate::record::RecordSet;
@@ -27,7 +27,7 @@ pub(super) struct LastRead {
     pub(super) is_outdated: bool,
 }
 
-impl ZoneKeeper {
+impl ZoneReconciler {
     /// Returns when the fleet's names have to be read again, if that is before the next periodic read of the whole zone.
     pub(super) fn read_back_due(&self, input: &PublicationInput) -> Option<Instant> {
         let last = self.last_read.as_ref()?;

@@ -7,20 +7,20 @@ use hafleet_model::spec::PublishedName;
 use hafleet_model::{NodeId, Term};
 use tokio::time::Instant;
 
-use super::before::published_now;
+use super::current::published_nodes;
 use super::decide::Decision;
-use super::keeper::ZoneKeeper;
-use super::memory::{NameMemory, is_same};
+use super::reconciler::ZoneReconciler;
+use super::name_state::{NameState, are_same_sets};
 use super::{PublicationInput, Publisher, SpecZone};
 use crate::fence::Ownership;
 use crate::lease::Lease;
-use crate::plan::present;
+use crate::plan::current_records;
 use crate::provider::{Change, ProviderError};
-use crate::record::{RecordSet, normal};
+use crate::record::{RecordSet, normalize_name};
 
 /// The result of one round of the publisher.
 #[derive(Debug, Clone, Default)]
-pub struct Round {
+pub struct RoundReport {
     /// The status of the spec's names and aliases, and of names that are being released.
     pub names: Vec<NameStatus>,
     /// The competing leader with the highest term, if one holds a name. This node must then step down or claim a higher
@@ -28,9 +28,9 @@ pub struct Round {
     pub rival: Option<Rival>,
     /// Errors that affect an entire zone, keyed by the zone's name in the spec. If every zone reports
     /// [`ProviderError::Denied`], this leader cannot publish, but another node might.
-    pub troubles: BTreeMap<String, ProviderError>,
+    pub zone_errors: BTreeMap<String, ProviderError>,
     /// The delay until the next round, unless the input changes first.
-    pub next: Duration,
+    pub next_round_in: Duration,
 }
 
 /// Another leader whose ownership record blocks this leader's writes.
@@ -47,7 +47,7 @@ pub struct NameStatus {
     /// The provider's ID of the zone, or the name from the spec until the lookup succeeds.
     pub zone: String,
     pub name: String,
-    pub wanted: Vec<RecordSet>,
+    pub desired: Vec<RecordSet>,
     /// The record sets that were last read from the provider.
     pub published: Vec<RecordSet>,
     /// The time of that read.
@@ -65,7 +65,7 @@ pub struct NameStatus {
 impl NameStatus {
     /// Returns whether the records that were last read are the desired ones.
     pub fn is_in_sync(&self) -> bool {
-        is_same(&self.wanted, &self.published)
+        are_same_sets(&self.desired, &self.published)
     }
 }
 
@@ -95,29 +95,29 @@ impl Publisher {
         &self,
         input: &PublicationInput,
         spec_names: &BTreeMap<String, Vec<PublishedName>>,
-    ) -> Round {
+    ) -> RoundReport {
         let now = Instant::now();
-        let mut report = Round::default();
+        let mut report = RoundReport::default();
         let mut deadlines = Vec::new();
-        for (zone, reconciler) in &self.keepers {
-            let zone_error = reconciler.pause.until().map(|(_, error)| error.clone());
+        for (zone, reconciler) in &self.reconcilers {
+            let zone_error = reconciler.retry.last_failure().map(|(_, error)| error.clone());
             let backoff_reason = zone_error.as_ref().map(ToString::to_string);
-            let zone_error = zone_error.or_else(|| reconciler.clients.trouble(now));
+            let zone_error = zone_error.or_else(|| reconciler.clients.backoff_error(now));
             for entry in self
                 .spec_zones
                 .iter()
-                .filter(|entry| entry.zone.as_ref() == Some(zone))
+                .filter(|entry| entry.zone_id.as_ref() == Some(zone))
             {
                 let name = &entry.spec_zone.zone;
                 report
-                    .troubles
+                    .zone_errors
                     .extend(zone_error.clone().map(|error| (name.clone(), error)));
             }
-            let names = reconciler.names_of(input, zone);
+            let names = reconciler.name_statuses(input, zone);
             let unread = spec_names.get(zone).into_iter().flatten();
             let unread = unread
-                .filter(|record| !names.iter().any(|name| name.name == normal(&record.name)))
-                .map(|record| unknown(zone, record));
+                .filter(|record| !names.iter().any(|name| name.name == normalize_name(&record.name)))
+                .map(|record| unread_status(zone, record));
             let statuses = names.iter().cloned().chain(unread).collect::<Vec<_>>();
             for mut name in statuses {
                 name.held_back.extend(backoff_reason.clone());
@@ -128,25 +128,25 @@ impl Publisher {
                 .into_iter()
                 .chain(reconciler.rival())
                 .max_by_key(|rival| rival.term);
-            deadlines.push(reconciler.due(input));
+            deadlines.push(reconciler.next_round_at(input));
         }
-        for entry in self.spec_zones.iter().filter(|entry| entry.zone.is_none()) {
-            let zone_error = entry.pause.until().map(|(_, error)| error.clone());
+        for entry in self.spec_zones.iter().filter(|entry| entry.zone_id.is_none()) {
+            let zone_error = entry.retry.last_failure().map(|(_, error)| error.clone());
             let reason = zone_error.as_ref().map(ToString::to_string);
             let zone = &entry.spec_zone.zone;
             report
-                .troubles
+                .zone_errors
                 .extend(zone_error.map(|error| (zone.clone(), error)));
             let records = input.publication.records.iter();
-            for record in records.filter(|record| SpecZone::of(record) == entry.spec_zone) {
-                let mut name = unknown(&record.zone, record);
+            for record in records.filter(|record| SpecZone::from_record(record) == entry.spec_zone) {
+                let mut name = unread_status(&record.zone, record);
                 name.held_back.extend(reason.clone());
                 report.names.push(name);
             }
-            deadlines.extend(entry.pause.until().map(|(at, _)| at));
+            deadlines.extend(entry.retry.last_failure().map(|(at, _)| at));
         }
         let max_delay = input.publication.lease_ttl.duration();
-        report.next = deadlines
+        report.next_round_in = deadlines
             .into_iter()
             .map(|at| at.saturating_duration_since(now))
             .min()
@@ -156,11 +156,11 @@ impl Publisher {
 }
 
 /// Returns the status of a name whose zone has not been read yet.
-fn unknown(zone: &str, record: &PublishedName) -> NameStatus {
+fn unread_status(zone: &str, record: &PublishedName) -> NameStatus {
     NameStatus {
         zone: zone.to_owned(),
-        name: normal(&record.name),
-        wanted: Vec::new(),
+        name: normalize_name(&record.name),
+        desired: Vec::new(),
         published: Vec::new(),
         read_at: None,
         nodes: Default::default(),
@@ -170,21 +170,21 @@ fn unknown(zone: &str, record: &PublishedName) -> NameStatus {
     }
 }
 
-impl ZoneKeeper {
-    fn names_of(&self, input: &PublicationInput, zone: &str) -> Vec<NameStatus> {
+impl ZoneReconciler {
+    fn name_statuses(&self, input: &PublicationInput, zone: &str) -> Vec<NameStatus> {
         let status = |decision: &Decision| {
             let last_read = self.last_read.as_ref();
-            let current = last_read.map(|read| present(&decision.name, &read.records));
+            let current = last_read.map(|read| current_records(&decision.name, &read.records));
             let current = current.unwrap_or_default();
             let state = self.names.get(&decision.name);
             NameStatus {
                 zone: zone.to_owned(),
                 name: decision.name.clone(),
-                wanted: decision.wanted.clone(),
-                nodes: published_now(&current.sets, &input.claimant.fleet, &input.nodes),
+                desired: decision.desired.clone(),
+                nodes: published_nodes(&current.sets, &input.claimant.fleet, &input.nodes),
                 published: current.sets,
                 read_at: last_read.map(|read| read.wall_time),
-                last_change: state.and_then(NameMemory::last_change),
+                last_change: state.and_then(NameState::last_change),
                 holder: current.ownership,
                 held_back: decision.held_back.clone(),
             }
@@ -195,7 +195,7 @@ impl ZoneKeeper {
     /// Returns the leader with the highest term among those that block this leader.
     fn rival(&self) -> Option<Rival> {
         let rivals = self.decisions.names.iter().filter_map(|decision| {
-            let (term, leader) = match (&decision.lease, &decision.present.ownership) {
+            let (term, leader) = match (&decision.lease, &decision.current.ownership) {
                 (Lease::Superseded { term, leader }, _) => (*term, leader),
                 (Lease::Tied { leader }, Some(ownership)) => (ownership.term, leader),
                 _ => return None,

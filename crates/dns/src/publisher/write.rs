@@ -13,7 +13,7 @@ use tokio::time::Instant;
 
 use super::PublicationInput;
 use super::decide::{Action, Decision};
-use super::keeper::ZoneKeeper;
+use super::reconciler::ZoneReconciler;
 use crate::fence::Ownership;
 use crate::lease::Claimant;
 use crate::plan::{self, NameChanges};
@@ -21,14 +21,14 @@ use crate::provider::{Change, ChangeId, Provider, ProviderError};
 use crate::record::RecordData;
 
 /// The delay before rejected records are retried, unless the desired records change.
-const REFUSED_FOR: Duration = Duration::from_secs(300);
+const REJECTED_RETRY_DELAY: Duration = Duration::from_secs(300);
 
 /// The delay before a rejected removal is retried. It is shorter, because a removal cannot contain an invalid value.
-const REMOVAL_REFUSED_FOR: Duration = Duration::from_secs(30);
+const REJECTED_REMOVAL_RETRY_DELAY: Duration = Duration::from_secs(30);
 
 /// The time limit for sending names one by one. The remaining names wait for fresh input, because another node may have
 /// failed meanwhile.
-const ALONE_FOR: Duration = Duration::from_secs(1);
+const ISOLATED_WRITES_TIME_LIMIT: Duration = Duration::from_secs(1);
 
 /// The fenced changes for one name, with a nonce that is unique to this attempt.
 struct Attempt {
@@ -44,7 +44,7 @@ impl Borrow<NameChanges> for Attempt {
     }
 }
 
-impl ZoneKeeper {
+impl ZoneReconciler {
     /// Executes `decisions`, each through the client that the spec configures for its name.
     pub(super) async fn write(
         &mut self,
@@ -56,7 +56,7 @@ impl ZoneKeeper {
         for decision in decisions {
             let spec_zone = decision.spec_zone.as_ref();
             let provider = spec_zone.map_or(self.provider(), |spec_zone| {
-                &self.clients.of(spec_zone).provider
+                &self.clients.for_zone(spec_zone).provider
             });
             let group = by_client
                 .entry(provider.identity().to_owned())
@@ -65,21 +65,21 @@ impl ZoneKeeper {
         }
         for (identity, (provider, decisions)) in by_client {
             let now = Instant::now();
-            let client = self.clients.named(&identity);
-            if client.is_some_and(|client| client.pause.lasts(now)) {
+            let client = self.clients.by_identity(&identity);
+            if client.is_some_and(|client| client.retry.is_backing_off(now)) {
                 continue;
             }
             let result = self
-                .write_through(&*provider, &input.claimant, decisions)
+                .write_with(&*provider, &input.claimant, decisions)
                 .await;
-            let jitter = self.chance();
-            let has_others = !self.clients.is_only_one();
-            match (result, self.clients.named(&identity)) {
-                (Ok(()), Some(client)) => client.pause.end(),
+            let jitter = self.jitter();
+            let has_others = !self.clients.has_single_client();
+            match (result, self.clients.by_identity(&identity)) {
+                (Ok(()), Some(client)) => client.retry.reset(),
                 (Ok(()), None) => {}
                 // A denied key must not block names that use other keys.
-                (Err(error @ ProviderError::Refused { .. }), Some(client)) if has_others => {
-                    client.pause.begin(&error, jitter);
+                (Err(error @ ProviderError::Denied { .. }), Some(client)) if has_others => {
+                    client.retry.record_failure(&error, jitter);
                 }
                 (Err(error), _) => return Err(error),
             }
@@ -87,31 +87,31 @@ impl ZoneKeeper {
         Ok(())
     }
 
-    async fn write_through(
+    async fn write_with(
         &mut self,
         provider: &dyn Provider,
         claimant: &Claimant,
         decisions: Vec<Decision>,
     ) -> Result<(), ProviderError> {
-        let deadline = Instant::now() + ALONE_FOR;
+        let deadline = Instant::now() + ISOLATED_WRITES_TIME_LIMIT;
         let mut denied = Vec::new();
-        for batch in self.batches(provider, claimant, decisions) {
+        for batch in self.build_batches(provider, claimant, decisions) {
             if batch.len() == 1 && Instant::now() >= deadline {
                 self.is_unfinished = true;
                 break;
             }
             let can_continue = match (self.send(provider, &batch).await, batch.as_slice()) {
                 (Ok(()), _) => {
-                    self.allowed.insert(provider.identity().to_owned());
+                    self.authorized.insert(provider.identity().to_owned());
                     true
                 }
-                (Err(ProviderError::Rejected { why: reason, .. }), _) => self.rejected(&batch, reason).await?,
+                (Err(ProviderError::Rejected { reason, .. }), _) => self.handle_rejection(&batch, reason).await?,
                 // Permissions can be restricted to specific names.
-                (Err(error @ ProviderError::Refused { .. }), [attempt]) => {
+                (Err(error @ ProviderError::Denied { .. }), [attempt]) => {
                     denied.push((attempt.decision.clone(), error));
                     true
                 }
-                (Err(ProviderError::Refused { .. }), _) => self.doubt(&batch),
+                (Err(ProviderError::Denied { .. }), _) => self.isolate(&batch),
                 (Err(error), _) => return Err(error),
             };
             if !can_continue {
@@ -120,37 +120,37 @@ impl ZoneKeeper {
             }
         }
         for (decision, error) in denied {
-            if !self.allowed.contains(provider.identity()) {
+            if !self.authorized.contains(provider.identity()) {
                 return Err(error);
             }
-            self.refuse(&decision, error.to_string());
+            self.record_rejection(&decision, error.to_string());
         }
         Ok(())
     }
 
     /// Handles a rejected batch, which is caused by a concurrent writer or by one of its names. Returns whether the
     /// next batch can be sent without replanning.
-    async fn rejected(&mut self, batch: &[Attempt], reason: String) -> Result<bool, ProviderError> {
+    async fn handle_rejection(&mut self, batch: &[Attempt], reason: String) -> Result<bool, ProviderError> {
         self.read().await?;
         let records = self.records.as_deref().unwrap_or_default();
         let is_unchanged =
-            |attempt: &Attempt| plan::present(&attempt.decision.name, records) == attempt.decision.present;
+            |attempt: &Attempt| plan::current_records(&attempt.decision.name, records) == attempt.decision.current;
         if !batch.iter().all(is_unchanged) {
             return Ok(false);
         }
         let [attempt] = batch else {
-            return Ok(self.doubt(batch));
+            return Ok(self.isolate(batch));
         };
-        self.refuse(&attempt.decision, reason);
+        self.record_rejection(&attempt.decision, reason);
         Ok(true)
     }
 
     /// Raises the isolation level of the names in `batch`. Always returns `false`, because the remaining batches must
     /// be replanned.
-    fn doubt(&mut self, batch: &[Attempt]) -> bool {
+    fn isolate(&mut self, batch: &[Attempt]) -> bool {
         for attempt in batch {
             let state = self.names.entry(attempt.decision.name.clone());
-            state.or_default().doubts += 1;
+            state.or_default().isolation_level += 1;
         }
         false
     }
@@ -173,7 +173,7 @@ impl ZoneKeeper {
         for attempt in batch {
             let state = self.names.entry(attempt.decision.name.clone()).or_default();
             if let Some(next) = &attempt.next {
-                state.tries(attempt.decision.present.ownership.clone(), next.clone());
+                state.record_attempt(attempt.decision.current.ownership.clone(), next.clone());
             }
         }
         let sent_at = Instant::now();
@@ -181,30 +181,30 @@ impl ZoneKeeper {
         let records = self.records.take();
         match provider.change(&changes).await {
             Ok(id) => {
-                self.records = records.map(|records| plan::after(records, &changes));
+                self.records = records.map(|records| plan::apply_changes(records, &changes));
                 if let Some(last_read) = &mut self.last_read {
                     last_read.is_outdated |= !batch.iter().all(|attempt| attempt.decision.is_renewal());
                 }
                 let mut are_records_changed = false;
                 for attempt in batch {
-                    are_records_changed |= self.applied(attempt, Some(&id), sent_at);
+                    are_records_changed |= self.record_applied(attempt, Some(&id), sent_at);
                 }
                 if are_records_changed {
-                    self.progress.began(id);
+                    self.pending_changes.track(id);
                 }
                 Ok(())
             }
-            Err(error) if error.leaves_open() => {
+            Err(error) if error.is_indeterminate() => {
                 if self.read().await.is_err() {
                     return Err(error);
                 }
                 let records = self.records.as_deref().unwrap_or_default();
                 let is_applied = |attempt: &&Attempt| {
-                    plan::present(&attempt.decision.name, records).ownership == attempt.next
+                    plan::current_records(&attempt.decision.name, records).ownership == attempt.next
                 };
                 let applied: Vec<_> = batch.iter().filter(is_applied).collect();
                 for attempt in &applied {
-                    self.applied(attempt, None, sent_at);
+                    self.record_applied(attempt, None, sent_at);
                 }
                 match applied.len() == batch.len() {
                     true => Ok(()),
@@ -219,53 +219,53 @@ impl ZoneKeeper {
     }
 
     /// Records a successful write to one name. Returns whether it changed more than the ownership record.
-    fn applied(&mut self, attempt: &Attempt, id: Option<&ChangeId>, sent_at: Instant) -> bool {
+    fn record_applied(&mut self, attempt: &Attempt, id: Option<&ChangeId>, sent_at: Instant) -> bool {
         let Attempt { decision, next, .. } = attempt;
         let state = self.names.entry(decision.name.clone()).or_default();
-        state.wrote(next.clone(), decision.target(), sent_at);
+        state.record_write(next.clone(), decision.resulting_sets(), sent_at);
         if let Action::Write {
             is_repair: true, ..
         } = decision.action
         {
-            state.repaired();
+            state.record_repair();
         }
         let is_change = next.is_none() || !decision.changes().is_empty();
         if is_change {
-            state.changed(id.cloned());
+            state.record_change(id.cloned());
             let zone = self.provider().zone();
             tracing::info!(name = decision.name, zone, "published DNS records");
         }
         is_change
     }
 
-    fn refuse(&mut self, decision: &Decision, reason: String) {
+    fn record_rejection(&mut self, decision: &Decision, reason: String) {
         let name = &decision.name;
         tracing::warn!(name, why = reason, "DNS change rejected; continuing with other names");
         let (delay, target) = match decision.is_removal() {
-            true => (REMOVAL_REFUSED_FOR, decision.target().unwrap_or_default()),
-            false => (REFUSED_FOR, decision.wanted.clone()),
+            true => (REJECTED_REMOVAL_RETRY_DELAY, decision.resulting_sets().unwrap_or_default()),
+            false => (REJECTED_RETRY_DELAY, decision.desired.clone()),
         };
         if target.iter().any(|set| set.health_check.is_some()) {
-            self.checks.doubt();
+            self.checks.invalidate();
         }
         let until = Instant::now() + delay;
         let state = self.names.entry(name.clone()).or_default();
         let is_ownership_only = decision.changes().is_empty();
         if is_ownership_only {
-            state.bar(until);
+            state.suspend(until);
         }
         // A removal or renewal will be retried unchanged, so keep it isolated from other names.
-        state.doubts = if is_ownership_only || decision.is_removal() {
+        state.isolation_level = if is_ownership_only || decision.is_removal() {
             2
         } else {
             0
         };
-        state.refuse(target, reason, until);
+        state.record_rejection(target, reason, until);
     }
 
     /// Returns the batches to send, in order, using as few as the provider's limits and the names' isolation levels
     /// allow.
-    fn batches(
+    fn build_batches(
         &mut self,
         provider: &dyn Provider,
         claimant: &Claimant,
@@ -280,9 +280,9 @@ impl ZoneKeeper {
                 ..
             } = &mut decision.action
             {
-                plan::fit(changes, limits.0, limits.1);
+                plan::truncate_to_batch(changes, limits.0, limits.1);
             }
-            attempts.extend(self.attempt(decision, claimant));
+            attempts.extend(self.prepare_attempt(decision, claimant));
         }
         // Send aliases last, so that their targets exist even if they are in separate batches.
         attempts.sort_by_key(|attempt| {
@@ -292,7 +292,7 @@ impl ZoneKeeper {
         let (mut removals, mut shared, mut isolated) = (Vec::new(), Vec::new(), Vec::new());
         for attempt in attempts {
             let state = self.names.get(&attempt.decision.name);
-            match state.map_or(0, |state| state.doubts) {
+            match state.map_or(0, |state| state.isolation_level) {
                 0 => shared.push(attempt),
                 1 if attempt.decision.is_removal() => removals.push(attempt),
                 _ => isolated.push(vec![attempt]),
@@ -300,25 +300,25 @@ impl ZoneKeeper {
         }
         let mut ordered = Vec::new();
         for group in [removals, shared].into_iter().chain(isolated) {
-            let (batches, too_large) = plan::batches(group, limits.0, limits.1);
+            let (batches, too_large) = plan::pack_batches(group, limits.0, limits.1);
             ordered.extend(batches);
             for Attempt { decision, .. } in too_large {
                 let name = decision.name.clone();
-                self.refuse(&decision, plan::Refusal::TooMany { name }.to_string());
+                self.record_rejection(&decision, plan::PlanError::BatchTooLarge { name }.to_string());
             }
         }
         ordered
     }
 
     /// Adds the fence to a decision. Returns `None` if there is nothing to do, or if foreign records prevent a release.
-    fn attempt(&mut self, decision: Decision, claimant: &Claimant) -> Option<Attempt> {
-        let Decision { name, present: current, .. } = &decision;
+    fn prepare_attempt(&mut self, decision: Decision, claimant: &Claimant) -> Option<Attempt> {
+        let Decision { name, current, .. } = &decision;
         let (changes, next) = match &decision.action {
-            Action::Rest => return None,
-            Action::Release => (plan::released(name, current, &claimant.fleet).ok()?, None),
+            Action::Skip => return None,
+            Action::Release => (plan::release_changes(name, current, &claimant.fleet).ok()?, None),
             Action::Write { changes, .. } => {
-                let next = self.successor(current.ownership.as_ref(), claimant);
-                let changes = plan::fenced(name, current, changes.clone(), &next);
+                let next = self.next_ownership(current.ownership.as_ref(), claimant);
+                let changes = plan::with_fence(name, current, changes.clone(), &next);
                 (changes, Some(next))
             }
         };
@@ -330,16 +330,16 @@ impl ZoneKeeper {
     }
 
     /// Returns the ownership that replaces `current`, with a fresh nonce.
-    pub(super) fn successor(
+    pub(super) fn next_ownership(
         &mut self,
         current: Option<&Ownership>,
         claimant: &Claimant,
     ) -> Ownership {
         let nonce = self.nonce();
-        let ca_fingerprint = claimant.authorities.first().cloned();
+        let ca_fingerprint = claimant.ca_fingerprints.first().cloned();
         match current {
             Some(current) => Ownership {
-                authority: ca_fingerprint,
+                ca_fingerprint,
                 ..current.successor(claimant.term, &claimant.node, nonce)
             },
             None => Ownership {
@@ -348,7 +348,7 @@ impl ZoneKeeper {
                 leader: claimant.node.clone(),
                 sequence: 1,
                 nonce,
-                authority: ca_fingerprint,
+                ca_fingerprint,
             },
         }
     }

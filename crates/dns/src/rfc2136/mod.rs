@@ -5,9 +5,9 @@
 //! update into the compare-and-swap that the fence needs, because the server checks and applies them atomically (RFC
 //! 2136 section 3.7). All messages use TCP.
 
-mod everywhere;
-mod exchange;
-mod reading;
+mod propagation;
+mod connection;
+mod axfr;
 mod update;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -21,13 +21,13 @@ use hickory_proto::rr::rdata::tsig::TsigError;
 use tokio::time::timeout;
 
 use crate::provider::{Change, ChangeId, ChangeStatus, Provider, ProviderError};
-use crate::record::{RecordSet, normal};
-use crate::room::Room;
-use exchange::Exchange;
-pub use exchange::{KeyError, UpdateKey};
+use crate::record::{RecordSet, normalize_name};
+use crate::capacity::NameCapacity;
+use connection::Connection;
+pub use connection::{KeyError, UpdateKey};
 
 /// The timeout for one update or transfer.
-const LIMIT: Duration = Duration::from_secs(10);
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// The maximum number of changes per update. With typical names and values, this fills half of a 64 KiB message (RFC
 /// 1035 section 4.2.2).
@@ -40,7 +40,7 @@ const MAX_CHARACTERS: usize = 24_000;
 const MAX_ADDRESSES: usize = 250;
 
 /// The remedy for a denied request that had no TSIG key.
-const NO_KEY: &str = "the server requires a TSIG key; set `key` in `provider`";
+const NO_KEY_HINT: &str = "the server requires a TSIG key; set `key` in `provider`";
 
 /// A client for one zone on its primary name server.
 #[derive(Debug, Clone)]
@@ -48,7 +48,7 @@ pub struct NameServer {
     server: SocketAddr,
     zone: Name,
     /// The zone's ID, in the form `server/zone`.
-    what: String,
+    id: String,
     key: Option<UpdateKey>,
 }
 
@@ -62,70 +62,70 @@ impl NameServer {
         zone: &str,
         key: Option<UpdateKey>,
     ) -> Result<Self, ProviderError> {
-        let zone = normal(zone);
+        let zone = normalize_name(zone);
         let id = format!("{server}/{zone}");
-        let name = absolute(&zone).map_err(|reason| ProviderError::Zone {
+        let name = parse_fqdn(&zone).map_err(|reason| ProviderError::InvalidZone {
             what: id.clone(),
-            why: reason,
+            reason,
         })?;
         Ok(Self {
             server,
             zone: name,
-            what: id,
+            id,
             key,
         })
     }
 
-    async fn within<T>(
+    async fn with_timeout<T>(
         &self,
         request: impl Future<Output = Result<T, ProviderError>>,
     ) -> Result<T, ProviderError> {
-        let result = timeout(LIMIT, request).await;
-        result.unwrap_or_else(|_| Err(self.unknown(format!("no response within {LIMIT:?}"))))
+        let result = timeout(REQUEST_TIMEOUT, request).await;
+        result.unwrap_or_else(|_| Err(self.unreachable_error(format!("no response within {REQUEST_TIMEOUT:?}"))))
     }
 
-    async fn exchange(&self) -> Result<Exchange, ProviderError> {
-        let connected = Exchange::connect(self.server, self.key.as_ref()).await;
-        connected.map_err(|error| self.unknown(error.to_string()))
+    async fn connect(&self) -> Result<Connection, ProviderError> {
+        let connected = Connection::connect(self.server, self.key.as_ref()).await;
+        connected.map_err(|error| self.unreachable_error(error.to_string()))
     }
 
-    fn unknown(&self, reason: String) -> ProviderError {
-        ProviderError::Unknown {
-            what: self.what.clone(),
-            why: reason,
+    fn unreachable_error(&self, reason: String) -> ProviderError {
+        ProviderError::Unreachable {
+            what: self.id.clone(),
+            reason,
         }
     }
 
     /// Converts an error response code (RFC 2136 section 2.2). Only `SERVFAIL` and unexpected codes leave the outcome
     /// indeterminate.
-    fn refusal(&self, response: &Message) -> ProviderError {
+    fn response_error(&self, response: &Message) -> ProviderError {
         use ResponseCode as C;
-        let what = self.what.clone();
+        let what = self.id.clone();
         let code = response.response_code;
         let reason = format!("{code} ({})", u16::from(code));
         let with_code = |cause: String| format!("{cause} ({reason})");
         match code {
             C::NXDomain | C::YXDomain | C::YXRRSet | C::NXRRSet | C::FormErr => {
-                ProviderError::Rejected { what, why: reason }
+                ProviderError::Rejected { what, reason }
             }
             C::NotAuth => match response.signature().and_then(|signature| signature.data.error) {
-                Some(error) => ProviderError::Refused {
+                Some(error) => ProviderError::Denied {
                     what,
-                    why: with_code(self.unsigned(error)),
+                    reason: with_code(self.describe_tsig_error(error)),
                 },
-                None if self.key.is_none() => ProviderError::Refused {
+                None if self.key.is_none() => ProviderError::Denied {
                     what,
-                    why: with_code(format!("{NO_KEY}, or check that the server is the primary for this zone")),
+                    reason: with_code(format!("{NO_KEY_HINT}, or check that the server is the primary for this zone")),
                 },
-                None => ProviderError::Zone {
+                None => ProviderError::InvalidZone {
                     what,
-                    why: with_code("the server is not the primary for this zone".to_owned()),
+                    reason: with_code("the server is not the primary for this zone".to_owned()),
                 },
             },
-            C::NotZone => ProviderError::Zone { what, why: reason },
-            C::Refused => ProviderError::Refused {
+            C::NotZone => ProviderError::InvalidZone { what, reason },
+            C::Refused => ProviderError::Denied {
                 what,
-                why: with_code(match &self.key {
+                reason: with_code(match &self.key {
                     Some(key) => format!(
                         "the key {} is not authorised; allow it to transfer and update the zone",
                         key.name()
@@ -135,17 +135,17 @@ impl NameServer {
                     }
                 }),
             },
-            C::NotImp => ProviderError::Refused {
+            C::NotImp => ProviderError::Denied {
                 what,
-                why: with_code("the server does not support dynamic updates or zone transfers".to_owned()),
+                reason: with_code("the server does not support dynamic updates or zone transfers".to_owned()),
             },
-            C::ServFail => ProviderError::Broken { what, why: reason },
-            _ => ProviderError::Unknown { what, why: reason },
+            C::ServFail => ProviderError::ServerError { what, reason },
+            _ => ProviderError::Unreachable { what, reason },
         }
     }
 
     /// Describes a TSIG error (RFC 8945 section 5.2).
-    fn unsigned(&self, error: TsigError) -> String {
+    fn describe_tsig_error(&self, error: TsigError) -> String {
         let key = self.key.as_ref().map(UpdateKey::name).unwrap_or_default();
         match error {
             TsigError::BadKey => {
@@ -168,7 +168,7 @@ impl NameServer {
 #[async_trait]
 impl Provider for NameServer {
     fn zone(&self) -> &str {
-        &self.what
+        &self.id
     }
 
     fn identity(&self) -> &str {
@@ -176,42 +176,42 @@ impl Provider for NameServer {
     }
 
     async fn records(&self) -> Result<Vec<RecordSet>, ProviderError> {
-        self.within(async {
-            let mut connection = self.exchange().await?;
-            let request = reading::request(&self.zone);
+        self.with_timeout(async {
+            let mut connection = self.connect().await?;
+            let request = axfr::request(&self.zone);
             let sent = connection.send(request).await;
-            sent.map_err(|error| self.unknown(error.to_string()))?;
-            let mut transfer = reading::Transfer::default();
-            while !transfer.is_whole() {
+            sent.map_err(|error| self.unreachable_error(error.to_string()))?;
+            let mut transfer = axfr::Transfer::default();
+            while !transfer.is_complete() {
                 let response = connection.receive().await;
-                let response = response.map_err(|error| self.unknown(error.to_string()))?;
+                let response = response.map_err(|error| self.unreachable_error(error.to_string()))?;
                 match response.response_code {
                     ResponseCode::NoError => transfer
-                        .take(response.answers)
-                        .map_err(|error| self.unknown(error.to_string()))?,
-                    _ => return Err(self.refusal(&response)),
+                        .push_records(response.answers)
+                        .map_err(|error| self.unreachable_error(error.to_string()))?,
+                    _ => return Err(self.response_error(&response)),
                 }
             }
-            Ok(transfer.sets())
+            Ok(transfer.into_sets())
         })
         .await
     }
 
     async fn change(&self, batch: &[Change]) -> Result<ChangeId, ProviderError> {
         let request =
-            update::request(&self.zone, batch).map_err(|reason| ProviderError::Rejected {
-                what: self.what.clone(),
-                why: reason,
+            update::build_update(&self.zone, batch).map_err(|reason| ProviderError::Rejected {
+                what: self.id.clone(),
+                reason,
             })?;
-        self.within(async {
-            let mut connection = self.exchange().await?;
+        self.with_timeout(async {
+            let mut connection = self.connect().await?;
             let sent = connection.send(request).await;
-            sent.map_err(|error| self.unknown(error.to_string()))?;
+            sent.map_err(|error| self.unreachable_error(error.to_string()))?;
             let response = connection.receive().await;
-            let response = response.map_err(|error| self.unknown(error.to_string()))?;
+            let response = response.map_err(|error| self.unreachable_error(error.to_string()))?;
             match response.response_code {
                 ResponseCode::NoError => Ok(ChangeId(response.id.to_string())),
-                _ => Err(self.refusal(&response)),
+                _ => Err(self.response_error(&response)),
             }
         })
         .await
@@ -222,12 +222,12 @@ impl Provider for NameServer {
         Ok(ChangeStatus::InSync)
     }
 
-    async fn is_everywhere(
+    async fn is_propagated(
         &self,
         _: &ChangeId,
         txt_values: &BTreeMap<String, BTreeSet<String>>,
     ) -> Result<bool, ProviderError> {
-        self.have_all(txt_values).await
+        self.all_servers_have(txt_values).await
     }
 
     fn max_changes(&self) -> usize {
@@ -239,15 +239,15 @@ impl Provider for NameServer {
     }
 
     /// RFC 2136 allows only one set per name and type.
-    fn room(&self) -> Room {
-        Room {
-            sets: 1,
-            values: MAX_ADDRESSES,
+    fn capacity(&self) -> NameCapacity {
+        NameCapacity {
+            max_sets: 1,
+            max_values: MAX_ADDRESSES,
         }
     }
 }
 
 /// Parses `name` as a fully qualified domain name.
-fn absolute(name: &str) -> Result<Name, String> {
-    Name::from_ascii(format!("{}.", normal(name))).map_err(|error| format!("{name:?}: {error}"))
+fn parse_fqdn(name: &str) -> Result<Name, String> {
+    Name::from_ascii(format!("{}.", normalize_name(name))).map_err(|error| format!("{name:?}: {error}"))
 }

@@ -10,15 +10,15 @@ use hickory_proto::op::{Message, MessageType, OpCode, Query, UpdateMessage as _}
 use hickory_proto::rr::rdata::{A, AAAA, CNAME, TXT};
 use hickory_proto::rr::{DNSClass, Name, RData, Record, RecordType as WireType};
 
-use super::absolute;
+use super::parse_fqdn;
 use crate::provider::Change;
 use crate::record::{RecordData, RecordSet, RecordType};
 
 /// The maximum length of one string in a TXT record, in bytes (RFC 1035 section 3.3.14).
-const MAX_STRING: usize = 255;
+const MAX_TXT_STRING_LEN: usize = 255;
 
 /// Builds the update message, or describes the change that cannot be encoded.
-pub(super) fn request(zone: &Name, batch: &[Change]) -> Result<Message, String> {
+pub(super) fn build_update(zone: &Name, batch: &[Change]) -> Result<Message, String> {
     let mut query = Query::new();
     query
         .set_name(zone.clone())
@@ -35,26 +35,26 @@ pub(super) fn request(zone: &Name, batch: &[Change]) -> Result<Message, String> 
         .collect();
     for change in batch {
         let set = change.record();
-        let (name, wire_type) = (absolute(&set.key.name)?, wire_type(set)?);
-        let records = records(&name, set)?;
+        let (name, wire_type) = (parse_fqdn(&set.key.name)?, wire_type(set)?);
+        let records = wire_records(&name, set)?;
         match change {
             Change::Delete(_) => {
                 message.add_pre_requisites(records.into_iter().map(|mut record| {
                     record.ttl = 0;
                     record
                 }));
-                message.add_update(mark(&name, wire_type, DNSClass::ANY));
+                message.add_update(rrset_marker(&name, wire_type, DNSClass::ANY));
             }
             Change::Create(_) => {
-                for (absent, record_type) in absences(set, wire_type) {
+                for (absent, record_type) in conflicting_types(set, wire_type) {
                     if !deleted.contains(&(&set.key.name, &record_type)) {
-                        message.add_pre_requisite(mark(&name, absent, DNSClass::NONE));
+                        message.add_pre_requisite(rrset_marker(&name, absent, DNSClass::NONE));
                     }
                 }
                 message.add_updates(records);
             }
             Change::Upsert(_) => {
-                message.add_update(mark(&name, wire_type, DNSClass::ANY));
+                message.add_update(rrset_marker(&name, wire_type, DNSClass::ANY));
                 message.add_updates(records);
             }
         }
@@ -64,7 +64,7 @@ pub(super) fn request(zone: &Name, batch: &[Change]) -> Result<Message, String> 
 
 /// Returns the types that must be absent before `set` is created: its own type, and those that cannot coexist with it
 /// (RFC 1034 section 3.6.2).
-fn absences(set: &RecordSet, own_type: WireType) -> Vec<(WireType, RecordType)> {
+fn conflicting_types(set: &RecordSet, own_type: WireType) -> Vec<(WireType, RecordType)> {
     let mut types = vec![(own_type, set.key.record_type.clone())];
     types.extend(match set.key.record_type {
         RecordType::Cname => vec![
@@ -83,7 +83,7 @@ fn absences(set: &RecordSet, own_type: WireType) -> Vec<(WireType, RecordType)> 
 }
 
 /// Builds a record that refers to an entire set: class NONE requires that the set is absent, and class ANY deletes it.
-fn mark(name: &Name, wire_type: WireType, class: DNSClass) -> Record {
+fn rrset_marker(name: &Name, wire_type: WireType, class: DNSClass) -> Record {
     let mut record = Record::update0(name.clone(), 0, wire_type);
     record.dns_class = class;
     record.into_record_of_rdata()
@@ -104,39 +104,39 @@ fn wire_type(set: &RecordSet) -> Result<WireType, String> {
     }
 }
 
-fn records(name: &Name, set: &RecordSet) -> Result<Vec<Record>, String> {
+fn wire_records(name: &Name, set: &RecordSet) -> Result<Vec<Record>, String> {
     let RecordData::Values { ttl, values } = &set.data else {
         return Err(format!("{}: alias records are only supported by Route 53", set.key));
     };
     let record = |value: &String| {
-        let data = data(&set.key.record_type, value)
+        let data = parse_rdata(&set.key.record_type, value)
             .map_err(|reason| format!("{}: {value:?} {reason}", set.key))?;
         Ok(Record::from_rdata(name.clone(), *ttl, data))
     };
     values.iter().map(record).collect()
 }
 
-fn data(record_type: &RecordType, value: &str) -> Result<RData, String> {
+fn parse_rdata(record_type: &RecordType, value: &str) -> Result<RData, String> {
     let invalid_address = |_| "is not a valid address".to_owned();
     Ok(match record_type {
         RecordType::A => RData::A(A(value.parse::<Ipv4Addr>().map_err(invalid_address)?)),
         RecordType::Aaaa => RData::AAAA(AAAA(value.parse::<Ipv6Addr>().map_err(invalid_address)?)),
-        RecordType::Cname => RData::CNAME(CNAME(absolute(value)?)),
-        RecordType::Txt => RData::TXT(TXT::from_bytes(strings(value)?)),
+        RecordType::Cname => RData::CNAME(CNAME(parse_fqdn(value)?)),
+        RecordType::Txt => RData::TXT(TXT::from_bytes(txt_strings(value)?)),
         RecordType::Other(_) => return Err("has an unsupported record type".to_owned()),
     })
 }
 
 /// Splits a TXT value in zone file notation, which consists of quoted strings separated by spaces.
-fn strings(value: &str) -> Result<Vec<&[u8]>, String> {
+fn txt_strings(value: &str) -> Result<Vec<&[u8]>, String> {
     let inner = value
         .strip_prefix('"')
         .and_then(|rest| rest.strip_suffix('"'))
         .ok_or("is not quoted")?;
     let strings: Vec<_> = inner.split("\" \"").map(str::as_bytes).collect();
-    match strings.iter().all(|string| string.len() <= MAX_STRING) {
+    match strings.iter().all(|string| string.len() <= MAX_TXT_STRING_LEN) {
         true => Ok(strings),
-        false => Err(format!("contains a string longer than {MAX_STRING} bytes")),
+        false => Err(format!("contains a string longer than {MAX_TXT_STRING_LEN} bytes")),
     }
 }
 
@@ -145,7 +145,7 @@ mod tests {
     use super::*;
 
     fn zone() -> Name {
-        absolute("test").unwrap()
+        parse_fqdn("test").unwrap()
     }
 
     #[test]
@@ -154,7 +154,7 @@ mod tests {
             RecordSet::simple("x.test", RecordType::Txt, 60, [format!("\"{value}\"")])
         };
         let batch = [Change::Delete(txt("a")), Change::Create(txt("b"))];
-        let message = request(&zone(), &batch).unwrap();
+        let message = build_update(&zone(), &batch).unwrap();
         let [condition, no_cname] = message.prerequisites() else {
             panic!("{message}");
         };
@@ -182,8 +182,8 @@ mod tests {
         };
         let wrong_family = RecordSet::simple("x.test", RecordType::A, 60, ["2001:db8::1".to_owned()]);
         for set in [with_identifier, alias, wrong_family] {
-            assert!(request(&zone(), &[Change::Create(set)]).is_err());
+            assert!(build_update(&zone(), &[Change::Create(set)]).is_err());
         }
-        assert!(request(&zone(), &[Change::Create(valid)]).is_ok());
+        assert!(build_update(&zone(), &[Change::Create(valid)]).is_ok());
     }
 }

@@ -8,23 +8,23 @@ use aws_sdk_route53::types::{
 };
 use hafleet_model::{Digest, FleetName};
 
-use super::call::Api;
+use super::api::ApiClient;
 use super::zone::Route53Zone;
 use crate::budget::Budget;
-use crate::checks::{CheckKey, Kept, LooksAt, Page, WantedCheck};
+use crate::checks::{CheckKey, CheckSyncResult, CheckTarget, HttpCheck, DesiredCheck};
 use crate::provider::ProviderError;
 
 /// The number of checks per page (Amazon Route 53 API Reference, `ListHealthChecks`).
-const PAGE: i32 = 1000;
+const PAGE_SIZE: i32 = 1000;
 
 /// Scales the delay after the creation budget runs out, so that the next pass can create several checks. A pass returns
 /// early with the checks that exist, so that records can use them without waiting for the rest.
-const AT_A_TIME: u32 = 10;
+const CREATIONS_PER_PASS: u32 = 10;
 
 /// The API client and the creation budget for health checks.
 #[derive(Debug, Clone)]
-pub(super) struct Checks {
-    pub(super) api: Api,
+pub(super) struct HealthCheckClient {
+    pub(super) api: ApiClient,
     /// The account's rate limit for creating checks.
     pub(super) creations: Budget,
 }
@@ -32,20 +32,20 @@ pub(super) struct Checks {
 impl Route53Zone {
     /// Updates existing checks, creates missing checks as far as the rate limit allows, and returns the IDs of those
     /// that exist. A rejected check does not block the others.
-    pub(super) async fn keep(
+    pub(super) async fn ensure_checks(
         &self,
         fleet: &FleetName,
-        desired: &[WantedCheck],
-    ) -> Result<Kept, ProviderError> {
-        let existing = self.ours(fleet).await?;
-        let mut result = Kept::default();
+        desired: &[DesiredCheck],
+    ) -> Result<CheckSyncResult, ProviderError> {
+        let existing = self.list_fleet_checks(fleet).await?;
+        let mut result = CheckSyncResult::default();
         for check in desired {
-            match self.have(fleet, check, &existing, &mut result).await {
+            match self.ensure_check(fleet, check, &existing, &mut result).await {
                 Ok(id) => result.ids.extend(id.map(|id| (check.key.clone(), id))),
                 Err(error) => {
                     // Any other error takes precedence over a rejection, which affects only one check.
-                    if !matches!(error, ProviderError::Rejected { .. }) || result.trouble.is_none() {
-                        result.trouble = Some(error);
+                    if !matches!(error, ProviderError::Rejected { .. }) || result.error.is_none() {
+                        result.error = Some(error);
                     }
                 }
             }
@@ -54,57 +54,57 @@ impl Route53Zone {
     }
 
     /// Finds, updates or creates one check and returns its ID, or `None` if the check has to wait for a later pass.
-    async fn have(
+    async fn ensure_check(
         &self,
         fleet: &FleetName,
-        check: &WantedCheck,
+        check: &DesiredCheck,
         existing: &[HealthCheck],
-        result: &mut Kept,
+        result: &mut CheckSyncResult,
     ) -> Result<Option<String>, ProviderError> {
-        let config = self.config(check, &result.ids)?;
+        let config = self.check_config(check, &result.ids)?;
         if config.r#type() == &HealthCheckType::Calculated
             && config.child_health_checks().is_empty()
         {
             // The child checks do not exist yet.
             return Ok(None);
         }
-        let reference_prefix = self.subject(fleet, &check.key);
+        let reference_prefix = self.check_reference_prefix(fleet, &check.key);
         let candidates: Vec<_> = existing
             .iter()
             .filter(|candidate| candidate.caller_reference().starts_with(&reference_prefix))
             .filter_map(|candidate| Some((candidate, candidate.health_check_config()?)))
             .collect();
-        if let Some((found, _)) = candidates.iter().find(|(_, found)| says_the_same(found, &config)) {
+        if let Some((found, _)) = candidates.iter().find(|(_, found)| is_same_config(found, &config)) {
             return Ok(Some(found.id().to_owned()));
         }
-        let error = result.trouble.as_ref();
+        let error = result.error.as_ref();
         if error.is_some_and(|error| !matches!(error, ProviderError::Rejected { .. })) {
             return Ok(None);
         }
-        if let Some((found, _)) = candidates.iter().find(|(_, found)| can_become(found, &config)) {
-            return self.update(found, &config).await.map(Some);
+        if let Some((found, _)) = candidates.iter().find(|(_, found)| is_updatable_to(found, &config)) {
+            return self.update_check(found, &config).await.map(Some);
         }
-        if result.rest_after.is_none()
-            && let Err(wait) = self.checks.creations.take()
+        if result.retry_after.is_none()
+            && let Err(wait) = self.checks.creations.try_acquire()
         {
-            result.rest_after = Some(wait * AT_A_TIME);
+            result.retry_after = Some(wait * CREATIONS_PER_PASS);
         }
-        if result.rest_after.is_some() {
+        if result.retry_after.is_some() {
             return Ok(None);
         }
-        self.create(fleet, &check.key, &reference_prefix, config)
+        self.create_check(fleet, &check.key, &reference_prefix, config)
             .await
             .map(Some)
     }
 
     /// Deletes the fleet's checks for this zone, except those in `keep`. Calculated checks are deleted before their
     /// children.
-    pub(super) async fn drop_all_but(
+    pub(super) async fn delete_checks_except(
         &self,
         fleet: &FleetName,
         keep: &BTreeSet<String>,
     ) -> Result<(), ProviderError> {
-        let mut obsolete = self.ours(fleet).await?;
+        let mut obsolete = self.list_fleet_checks(fleet).await?;
         obsolete.retain(|check| !keep.contains(check.id()));
         obsolete.sort_by_key(|check| check_type(check) != Some(&HealthCheckType::Calculated));
         for check in obsolete {
@@ -112,22 +112,22 @@ impl Route53Zone {
             let request = request.health_check_id(check.id());
             self.checks
                 .api
-                .ask("DeleteHealthCheck", request.send())
+                .send("DeleteHealthCheck", request.send())
                 .await?;
         }
         Ok(())
     }
 
-    async fn ours(&self, fleet: &FleetName) -> Result<Vec<HealthCheck>, ProviderError> {
-        let prefix = self.reference(fleet);
+    async fn list_fleet_checks(&self, fleet: &FleetName) -> Result<Vec<HealthCheck>, ProviderError> {
+        let prefix = self.zone_reference_prefix(fleet);
         let (mut checks, mut marker) = (Vec::new(), None);
         loop {
             let request = self.checks.api.client().await.list_health_checks();
-            let request = request.max_items(PAGE).set_marker(marker.clone());
+            let request = request.max_items(PAGE_SIZE).set_marker(marker.clone());
             let response = self
                 .checks
                 .api
-                .ask("ListHealthChecks", request.send())
+                .send("ListHealthChecks", request.send())
                 .await?;
             let page = response.health_checks().iter();
             checks.extend(
@@ -139,16 +139,16 @@ impl Route53Zone {
                 return Ok(checks);
             }
             if response.next_marker.is_none() || response.next_marker == marker {
-                return Err(ProviderError::Unknown {
+                return Err(ProviderError::Unreachable {
                     what: self.checks.api.zone.clone(),
-                    why: "the health check list is truncated but has no valid next marker".into(),
+                    reason: "the health check list is truncated but has no valid next marker".into(),
                 });
             }
             marker = response.next_marker;
         }
     }
 
-    async fn create(
+    async fn create_check(
         &self,
         fleet: &FleetName,
         key: &CheckKey,
@@ -168,12 +168,12 @@ impl Route53Zone {
         let response = self
             .checks
             .api
-            .ask("CreateHealthCheck", request.send())
+            .send("CreateHealthCheck", request.send())
             .await?;
         let id = response.health_check().map(|check| check.id().to_owned());
-        let id = id.ok_or_else(|| ProviderError::Unknown {
+        let id = id.ok_or_else(|| ProviderError::Unreachable {
             what: self.checks.api.zone.clone(),
-            why: "the response contains no health check".into(),
+            reason: "the response contains no health check".into(),
         })?;
         let tags = [
             ("Name", format!("hafleet {fleet} {key}")),
@@ -196,7 +196,7 @@ impl Route53Zone {
         if let Err(error) = self
             .checks
             .api
-            .ask("ChangeTagsForResource", request.send())
+            .send("ChangeTagsForResource", request.send())
             .await
         {
             tracing::warn!(%error, id, "failed to tag a health check");
@@ -204,7 +204,7 @@ impl Route53Zone {
         Ok(id)
     }
 
-    async fn update(
+    async fn update_check(
         &self,
         existing: &HealthCheck,
         config: &HealthCheckConfig,
@@ -227,27 +227,27 @@ impl Route53Zone {
             .set_child_health_checks(config.child_health_checks.clone());
         self.checks
             .api
-            .ask("UpdateHealthCheck", request.send())
+            .send("UpdateHealthCheck", request.send())
             .await?;
         Ok(existing.id().to_owned())
     }
 
-    fn config(
+    fn check_config(
         &self,
-        check: &WantedCheck,
+        check: &DesiredCheck,
         ids: &BTreeMap<CheckKey, String>,
     ) -> Result<HealthCheckConfig, ProviderError> {
         let config = HealthCheckConfig::builder();
-        let config = match &check.looks_at {
-            LooksAt::Port {
+        let config = match &check.target {
+            CheckTarget::Port {
                 address,
                 port,
-                page: http,
+                http,
                 interval,
                 fall,
             } => config
                 .r#type(match http {
-                    Some(Page { tls: true, .. }) => HealthCheckType::Https,
+                    Some(HttpCheck { tls: true, .. }) => HealthCheckType::Https,
                     Some(_) => HealthCheckType::Http,
                     None => HealthCheckType::Tcp,
                 })
@@ -258,7 +258,7 @@ impl Route53Zone {
                 .set_enable_sni(http.as_ref().map(|http| http.tls))
                 .request_interval(i32::try_from(interval.as_secs()).unwrap_or(i32::MAX))
                 .failure_threshold(i32::from(*fall)),
-            LooksAt::AnyOf(children) => {
+            CheckTarget::AnyOf(children) => {
                 let children = children.iter().filter_map(|key| ids.get(key)).cloned();
                 config
                     .r#type(HealthCheckType::Calculated)
@@ -268,26 +268,26 @@ impl Route53Zone {
         };
         config.build().map_err(|error| ProviderError::Rejected {
             what: self.checks.api.zone.clone(),
-            why: error.to_string(),
+            reason: error.to_string(),
         })
     }
 
     /// Returns the prefix of the caller references of the fleet's checks for this zone. References are limited to 64
     /// characters.
-    fn reference(&self, fleet: &FleetName) -> String {
+    fn zone_reference_prefix(&self, fleet: &FleetName) -> String {
         format!(
             "hafleet-{}{}-",
-            digest(fleet.as_str(), 8),
-            digest(&self.id, 16)
+            short_digest(fleet.as_str(), 8),
+            short_digest(&self.id, 16)
         )
     }
 
-    fn subject(&self, fleet: &FleetName, key: &CheckKey) -> String {
-        format!("{}{}-", self.reference(fleet), digest(&key.to_string(), 12))
+    fn check_reference_prefix(&self, fleet: &FleetName, key: &CheckKey) -> String {
+        format!("{}{}-", self.zone_reference_prefix(fleet), short_digest(&key.to_string(), 12))
     }
 }
 
-fn digest(text: &str, length: usize) -> String {
+fn short_digest(text: &str, length: usize) -> String {
     let digest = Digest::of(text.as_bytes()).to_string();
     let hex = digest.rsplit(':').next().unwrap_or_default();
     hex.chars().take(length).collect()
@@ -297,11 +297,11 @@ fn check_type(check: &HealthCheck) -> Option<&HealthCheckType> {
     check.health_check_config().map(HealthCheckConfig::r#type)
 }
 
-fn says_the_same(existing: &HealthCheckConfig, desired: &HealthCheckConfig) -> bool {
+fn is_same_config(existing: &HealthCheckConfig, desired: &HealthCheckConfig) -> bool {
     let children = |config: &HealthCheckConfig| -> BTreeSet<String> {
         config.child_health_checks().iter().cloned().collect()
     };
-    can_become(existing, desired)
+    is_updatable_to(existing, desired)
         && existing.ip_address() == desired.ip_address()
         && existing.port() == desired.port()
         && existing.resource_path() == desired.resource_path()
@@ -314,6 +314,6 @@ fn says_the_same(existing: &HealthCheckConfig, desired: &HealthCheckConfig) -> b
 
 /// Returns whether `existing` can be updated in place. The type and the interval are immutable (Amazon Route 53 API
 /// Reference, `UpdateHealthCheck`).
-fn can_become(existing: &HealthCheckConfig, desired: &HealthCheckConfig) -> bool {
+fn is_updatable_to(existing: &HealthCheckConfig, desired: &HealthCheckConfig) -> bool {
     existing.r#type() == desired.r#type() && existing.request_interval() == desired.request_interval()
 }

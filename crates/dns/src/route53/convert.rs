@@ -7,25 +7,25 @@ use aws_sdk_route53::types::{
 };
 
 use crate::provider::Change;
-use crate::record::{Policy, RecordData, RecordKey, RecordSet, RecordType, normal};
+use crate::record::{RoutingPolicy, RecordData, RecordKey, RecordSet, RecordType, normalize_name};
 
 /// Converts a record set from the API. An alias that points to another zone or ignores its target's health gets
 /// [`RoutingPolicy::Other`], because hafleet never creates such aliases.
-pub(super) fn read(set: &ResourceRecordSet, zone: &str) -> RecordSet {
-    let record_type = RecordType::named(set.r#type().as_str());
+pub(super) fn from_api_set(set: &ResourceRecordSet, zone: &str) -> RecordSet {
+    let record_type = RecordType::from_mnemonic(set.r#type().as_str());
     let (data, is_supported) = match set.alias_target() {
         Some(alias) => {
             let is_supported = alias.hosted_zone_id() == zone && alias.evaluate_target_health();
             let data = RecordData::Alias {
                 zone: alias.hosted_zone_id().to_owned(),
-                target: normal(alias.dns_name()),
+                target: normalize_name(alias.dns_name()),
             };
             (data, is_supported)
         }
         None => {
             let values = set.resource_records().iter().map(ResourceRecord::value);
             let value = |value: &str| match record_type {
-                RecordType::Cname => normal(value),
+                RecordType::Cname => normalize_name(value),
                 _ => value.to_owned(),
             };
             let data = RecordData::Values {
@@ -45,12 +45,12 @@ pub(super) fn read(set: &ResourceRecordSet, zone: &str) -> RecordSet {
             None => key,
         },
         data,
-        policy: if is_supported { policy(set) } else { Policy::Other },
+        policy: if is_supported { routing_policy(set) } else { RoutingPolicy::Other },
         health_check: set.health_check_id().map(str::to_owned),
     }
 }
 
-fn policy(set: &ResourceRecordSet) -> Policy {
+fn routing_policy(set: &ResourceRecordSet) -> RoutingPolicy {
     let is_unsupported = set.region().is_some()
         || set.geo_location().is_some()
         || set.cidr_routing_config().is_some()
@@ -58,17 +58,17 @@ fn policy(set: &ResourceRecordSet) -> Policy {
         || set.traffic_policy_instance_id().is_some();
     let weight = set.weight().map(u8::try_from);
     match (set.failover(), weight, set.multi_value_answer()) {
-        _ if is_unsupported => Policy::Other,
-        (Some(ResourceRecordSetFailover::Primary), None, None) => Policy::Primary,
-        (Some(ResourceRecordSetFailover::Secondary), None, None) => Policy::Secondary,
-        (None, Some(Ok(weight)), None) => Policy::Weighted(weight),
-        (None, None, Some(true)) => Policy::Multivalue,
-        (None, None, None) if set.set_identifier().is_none() => Policy::Simple,
-        _ => Policy::Other,
+        _ if is_unsupported => RoutingPolicy::Other,
+        (Some(ResourceRecordSetFailover::Primary), None, None) => RoutingPolicy::Primary,
+        (Some(ResourceRecordSetFailover::Secondary), None, None) => RoutingPolicy::Secondary,
+        (None, Some(Ok(weight)), None) => RoutingPolicy::Weighted(weight),
+        (None, None, Some(true)) => RoutingPolicy::Multivalue,
+        (None, None, None) if set.set_identifier().is_none() => RoutingPolicy::Simple,
+        _ => RoutingPolicy::Other,
     }
 }
 
-pub(super) fn change(change: &Change) -> Result<ApiChange, BuildError> {
+pub(super) fn to_api_change(change: &Change) -> Result<ApiChange, BuildError> {
     let action = match change {
         Change::Delete(_) => ChangeAction::Delete,
         Change::Create(_) => ChangeAction::Create,
@@ -76,11 +76,11 @@ pub(super) fn change(change: &Change) -> Result<ApiChange, BuildError> {
     };
     ApiChange::builder()
         .action(action)
-        .resource_record_set(write(change.record())?)
+        .resource_record_set(to_api_set(change.record())?)
         .build()
 }
 
-fn write(set: &RecordSet) -> Result<ResourceRecordSet, BuildError> {
+fn to_api_set(set: &RecordSet) -> Result<ResourceRecordSet, BuildError> {
     let mut builder = ResourceRecordSet::builder()
         .name(&set.key.name)
         .r#type(RrType::from(set.key.record_type.as_str()))
@@ -104,11 +104,11 @@ fn write(set: &RecordSet) -> Result<ResourceRecordSet, BuildError> {
         }
     };
     builder = match set.policy {
-        Policy::Simple | Policy::Other => builder,
-        Policy::Multivalue => builder.multi_value_answer(true),
-        Policy::Weighted(weight) => builder.weight(i64::from(weight)),
-        Policy::Primary => builder.failover(ResourceRecordSetFailover::Primary),
-        Policy::Secondary => builder.failover(ResourceRecordSetFailover::Secondary),
+        RoutingPolicy::Simple | RoutingPolicy::Other => builder,
+        RoutingPolicy::Multivalue => builder.multi_value_answer(true),
+        RoutingPolicy::Weighted(weight) => builder.weight(i64::from(weight)),
+        RoutingPolicy::Primary => builder.failover(ResourceRecordSetFailover::Primary),
+        RoutingPolicy::Secondary => builder.failover(ResourceRecordSetFailover::Secondary),
     };
     builder.build()
 }
@@ -117,11 +117,11 @@ fn write(set: &RecordSet) -> Result<ResourceRecordSet, BuildError> {
 mod tests {
     use super::*;
 
-    fn sets() -> Vec<RecordSet> {
+    fn sample_sets() -> Vec<RecordSet> {
         let simple = |name: &str, record_type, value: &str| {
             RecordSet::simple(name, record_type, 30, [value.to_owned()])
         };
-        let with_policy = |policy: Policy| RecordSet {
+        let with_policy = |policy: RoutingPolicy| RecordSet {
             key: RecordKey::new("w.test", RecordType::A).with_identifier("hafleet-shop-a"),
             policy,
             health_check: Some("hc".into()),
@@ -131,11 +131,11 @@ mod tests {
             simple("*.w.test", RecordType::Aaaa, "2001:db8::1"),
             simple("_hafleet.w.test", RecordType::Txt, "\"a b\""),
             simple("c.test", RecordType::Cname, "w.test"),
-            with_policy(Policy::Multivalue),
-            with_policy(Policy::Weighted(0)),
-            with_policy(Policy::Weighted(255)),
-            with_policy(Policy::Primary),
-            with_policy(Policy::Secondary),
+            with_policy(RoutingPolicy::Multivalue),
+            with_policy(RoutingPolicy::Weighted(0)),
+            with_policy(RoutingPolicy::Weighted(255)),
+            with_policy(RoutingPolicy::Primary),
+            with_policy(RoutingPolicy::Secondary),
             RecordSet {
                 data: RecordData::Alias {
                     zone: "Z1".into(),
@@ -148,8 +148,8 @@ mod tests {
 
     #[test]
     fn record_sets_round_trip() {
-        for set in sets() {
-            assert_eq!(read(&write(&set).unwrap(), "Z1"), set);
+        for set in sample_sets() {
+            assert_eq!(from_api_set(&to_api_set(&set).unwrap(), "Z1"), set);
         }
     }
 
@@ -164,14 +164,14 @@ mod tests {
         let by_region = builder().region("eu-west-1".into()).weight(1).build();
         let without_policy = builder().build();
         for set in [by_region, without_policy] {
-            let converted = read(&set.unwrap(), "Z1");
+            let converted = from_api_set(&set.unwrap(), "Z1");
             assert_eq!(
                 (converted.policy, converted.key.name.as_str()),
-                (Policy::Other, "*.w.test")
+                (RoutingPolicy::Other, "*.w.test")
             );
         }
-        let alias = sets().into_iter().last().unwrap();
-        let converted = read(&write(&alias).unwrap(), "Z2");
-        assert_eq!(converted.policy, Policy::Other);
+        let alias = sample_sets().into_iter().last().unwrap();
+        let converted = from_api_set(&to_api_set(&alias).unwrap(), "Z2");
+        assert_eq!(converted.policy, RoutingPolicy::Other);
     }
 }

@@ -4,7 +4,7 @@
 //! except for loading credentials, because the publisher backs off, rereads the zone and replans instead. Every request
 //! spends a token from a [`Budget`].
 
-mod call;
+mod api;
 mod checks;
 mod convert;
 mod zone;
@@ -19,18 +19,18 @@ use hafleet_model::spec::DnsProvider;
 
 use crate::budget::Budget;
 use crate::provider::ProviderError;
-use crate::record::normal;
-use call::Api;
-use checks::Checks;
+use crate::record::normalize_name;
+use api::ApiClient;
+use checks::HealthCheckClient;
 use zone::Route53Zone;
 
 /// An account can create one health check every two seconds, with a burst of 50 (Amazon Route 53 Developer Guide, "API
 /// request throttling"). Half of the burst is left for other clients.
-const CREATE_EACH: Duration = Duration::from_secs(2);
-const CREATE_AT_ONCE: u32 = 25;
+const CHECK_CREATION_INTERVAL: Duration = Duration::from_secs(2);
+const CHECK_CREATION_BURST: u32 = 25;
 
 /// The rate limit for health check requests, which is separate from the budget for record requests.
-const CHECKS_PER_SECOND: u16 = 2;
+const CHECK_REQUESTS_PER_SECOND: u16 = 2;
 
 /// Settings of the Route 53 client. By default the SDK finds its own configuration, as for EC2.
 #[derive(Debug, Clone)]
@@ -67,7 +67,7 @@ pub struct Route53 {
     settings: Route53Settings,
     budget: Budget,
     /// The budgets for all health check requests, and for creating checks.
-    checks: (Budget, Budget),
+    check_budgets: (Budget, Budget),
     client: Arc<Reloadable<Client>>,
 }
 
@@ -77,9 +77,9 @@ impl Route53 {
         Self {
             settings,
             budget,
-            checks: (
-                Budget::new(CHECKS_PER_SECOND),
-                Budget::slow(CREATE_EACH, CREATE_AT_ONCE),
+            check_budgets: (
+                Budget::new(CHECK_REQUESTS_PER_SECOND),
+                Budget::with_interval(CHECK_CREATION_INTERVAL, CHECK_CREATION_BURST),
             ),
             client: Arc::default(),
         }
@@ -92,12 +92,12 @@ impl Route53 {
     pub async fn zone(&self, zone: &str) -> Result<Route53Zone, ProviderError> {
         let id = match DnsProvider::Route53.zone_id(zone) {
             Some(id) => id.to_owned(),
-            None => self.zone_named(zone).await?,
+            None => self.find_zone_id(zone).await?,
         };
         let api = self.api(zone);
-        let (budget, creations) = self.checks.clone();
-        let checks = Checks {
-            api: Api {
+        let (budget, creations) = self.check_budgets.clone();
+        let checks = HealthCheckClient {
+            api: ApiClient {
                 budget,
                 ..api.clone()
             },
@@ -106,26 +106,26 @@ impl Route53 {
         Ok(Route53Zone::new(api, checks, id, self.settings.page_size))
     }
 
-    async fn zone_named(&self, name: &str) -> Result<String, ProviderError> {
+    async fn find_zone_id(&self, name: &str) -> Result<String, ProviderError> {
         let api = self.api(name);
         let request = api
             .client()
             .await
             .list_hosted_zones_by_name()
-            .dns_name(normal(name));
-        let response = api.ask("ListHostedZonesByName", request.send()).await?;
+            .dns_name(normalize_name(name));
+        let response = api.send("ListHostedZonesByName", request.send()).await?;
         // The list starts at the requested name and continues with other zones in name order.
         let zones: Vec<_> = response
             .hosted_zones()
             .iter()
-            .filter(|zone| normal(zone.name()) == normal(name))
+            .filter(|zone| normalize_name(zone.name()) == normalize_name(name))
             .collect();
         let bare_id = |bare_id: &str| bare_id.trim_start_matches("/hostedzone/").to_owned();
         match zones.as_slice() {
             [zone] => Ok(bare_id(zone.id())),
-            [] => Err(ProviderError::Zone {
+            [] => Err(ProviderError::InvalidZone {
                 what: name.to_owned(),
-                why: "Route 53 has no hosted zone with this name".to_owned(),
+                reason: "Route 53 has no hosted zone with this name".to_owned(),
             }),
             several => {
                 let ids: Vec<_> = several
@@ -136,9 +136,9 @@ impl Route53 {
                         format!("{} ({kind})", bare_id(zone.id()))
                     })
                     .collect();
-                Err(ProviderError::Zone {
+                Err(ProviderError::InvalidZone {
                     what: name.to_owned(),
-                    why: format!(
+                    reason: format!(
                         "several hosted zones have this name; set `zone` to one of these IDs: {}",
                         ids.join(", ")
                     ),
@@ -147,8 +147,8 @@ impl Route53 {
         }
     }
 
-    fn api(&self, zone: &str) -> Api {
-        Api {
+    fn api(&self, zone: &str) -> ApiClient {
+        ApiClient {
             settings: self.settings.clone(),
             client: Arc::clone(&self.client),
             budget: self.budget.clone(),

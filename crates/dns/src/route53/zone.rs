@@ -6,38 +6,38 @@ use async_trait::async_trait;
 use aws_sdk_route53::types::{ChangeBatch, ChangeStatus as ApiStatus, RrType};
 use hafleet_model::FleetName;
 
-use super::call::Api;
-use super::checks::Checks;
+use super::api::ApiClient;
+use super::checks::HealthCheckClient;
 use super::convert;
-use crate::checks::{Kept, WantedCheck};
-use crate::provider::{Change, ChangeId, ChangeStatus, Excerpt, Provider, ProviderError};
-use crate::record::{RecordSet, normal};
+use crate::checks::{CheckSyncResult, DesiredCheck};
+use crate::provider::{Change, ChangeId, ChangeStatus, ZoneExcerpt, Provider, ProviderError};
+use crate::record::{RecordSet, normalize_name};
 
 /// A client for one hosted zone.
 #[derive(Debug, Clone)]
 pub struct Route53Zone {
-    api: Api,
-    pub(super) checks: Checks,
+    api: ApiClient,
+    pub(super) checks: HealthCheckClient,
     pub(super) id: String,
     page_size: u16,
 }
 
 /// The position at which a page of record sets starts.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-struct Page {
+struct PageCursor {
     name: Option<String>,
     record_type: Option<RrType>,
     identifier: Option<String>,
 }
 
-impl Page {
+impl PageCursor {
     fn is_at(&self, name: &str) -> bool {
-        self.name.as_deref().map(normal).as_deref() == Some(name)
+        self.name.as_deref().map(normalize_name).as_deref() == Some(name)
     }
 }
 
 impl Route53Zone {
-    pub(super) fn new(api: Api, checks: Checks, id: String, page_size: u16) -> Self {
+    pub(super) fn new(api: ApiClient, checks: HealthCheckClient, id: String, page_size: u16) -> Self {
         Self {
             api,
             checks,
@@ -47,7 +47,7 @@ impl Route53Zone {
     }
 
     /// Returns the page that starts at `cursor`, and the cursor of the next page.
-    async fn page(&self, cursor: &Page) -> Result<(Vec<RecordSet>, Option<Page>), ProviderError> {
+    async fn list_page(&self, cursor: &PageCursor) -> Result<(Vec<RecordSet>, Option<PageCursor>), ProviderError> {
         let request = self
             .api
             .client()
@@ -60,9 +60,9 @@ impl Route53Zone {
             .set_start_record_identifier(cursor.identifier.clone());
         let response = self
             .api
-            .ask("ListResourceRecordSets", request.send())
+            .send("ListResourceRecordSets", request.send())
             .await?;
-        let next = response.is_truncated().then_some(Page {
+        let next = response.is_truncated().then_some(PageCursor {
             name: response.next_record_name,
             record_type: response.next_record_type,
             identifier: response.next_record_identifier,
@@ -71,17 +71,17 @@ impl Route53Zone {
             .as_ref()
             .is_some_and(|next| next.name.is_none() || next == cursor)
         {
-            return Err(self.unknown("the record set list is truncated but has no valid next marker"));
+            return Err(self.unreachable_error("the record set list is truncated but has no valid next marker"));
         }
         let sets = response.resource_record_sets.iter();
-        let sets = sets.map(|set| convert::read(set, &self.id));
+        let sets = sets.map(|set| convert::from_api_set(set, &self.id));
         Ok((sets.collect(), next))
     }
 
-    fn unknown(&self, reason: &str) -> ProviderError {
-        ProviderError::Unknown {
+    fn unreachable_error(&self, reason: &str) -> ProviderError {
+        ProviderError::Unreachable {
             what: self.api.zone.clone(),
-            why: reason.to_owned(),
+            reason: reason.to_owned(),
         }
     }
 }
@@ -95,9 +95,9 @@ impl Provider for Route53Zone {
     async fn records(&self) -> Result<Vec<RecordSet>, ProviderError> {
         // Pages can overlap if the zone changes between requests.
         let mut records = BTreeMap::new();
-        let mut next_page = Some(Page::default());
+        let mut next_page = Some(PageCursor::default());
         while let Some(cursor) = next_page {
-            let (sets, next) = self.page(&cursor).await?;
+            let (sets, next) = self.list_page(&cursor).await?;
             records.extend(sets.into_iter().map(|set| (set.key.clone(), set)));
             next_page = next;
         }
@@ -106,25 +106,25 @@ impl Provider for Route53Zone {
 
     /// Relies on descendants being listed directly after their name (Amazon Route 53 API Reference,
     /// `ListResourceRecordSets`, "Sort order").
-    async fn records_at(&self, names: &BTreeSet<String>) -> Result<Excerpt, ProviderError> {
-        let (mut sets, second_page) = self.page(&Page::default()).await?;
+    async fn records_at(&self, names: &BTreeSet<String>) -> Result<ZoneExcerpt, ProviderError> {
+        let (mut sets, second_page) = self.list_page(&PageCursor::default()).await?;
         let is_complete = second_page.is_none();
         for name in names.iter().filter(|_| !is_complete) {
-            let mut next_page = Some(Page {
+            let mut next_page = Some(PageCursor {
                 name: Some(name.clone()),
-                ..Page::default()
+                ..PageCursor::default()
             });
             while let Some(cursor) = next_page.take_if(|page| page.is_at(name)) {
-                let (page_sets, next) = self.page(&cursor).await?;
+                let (page_sets, next) = self.list_page(&cursor).await?;
                 sets.extend(page_sets);
                 next_page = next;
             }
         }
-        Ok(Excerpt { sets, is_whole: is_complete })
+        Ok(ZoneExcerpt { sets, is_complete })
     }
 
     async fn change(&self, batch: &[Change]) -> Result<ChangeId, ProviderError> {
-        let changes: Result<Vec<_>, _> = batch.iter().map(convert::change).collect();
+        let changes: Result<Vec<_>, _> = batch.iter().map(convert::to_api_change).collect();
         let change_batch = changes.and_then(|changes| {
             ChangeBatch::builder()
                 .comment("hafleet")
@@ -133,7 +133,7 @@ impl Provider for Route53Zone {
         });
         let change_batch = change_batch.map_err(|error| ProviderError::Rejected {
             what: self.api.zone.clone(),
-            why: error.to_string(),
+            reason: error.to_string(),
         })?;
         let request = self
             .api
@@ -144,16 +144,16 @@ impl Provider for Route53Zone {
             .change_batch(change_batch);
         let response = self
             .api
-            .ask("ChangeResourceRecordSets", request.send())
+            .send("ChangeResourceRecordSets", request.send())
             .await?;
         let id = response.change_info().map(|info| info.id().to_owned());
         id.map(ChangeId)
-            .ok_or_else(|| self.unknown("the response contains no change ID"))
+            .ok_or_else(|| self.unreachable_error("the response contains no change ID"))
     }
 
     async fn status(&self, change: &ChangeId) -> Result<ChangeStatus, ProviderError> {
         let request = self.api.client().await.get_change().id(&change.0);
-        let response = self.api.ask("GetChange", request.send()).await?;
+        let response = self.api.send("GetChange", request.send()).await?;
         let status = response.change_info().map(|info| info.status().clone());
         Ok(match status {
             Some(ApiStatus::Insync) => ChangeStatus::InSync,
@@ -169,19 +169,19 @@ impl Provider for Route53Zone {
         32_000
     }
 
-    async fn keep_checks(
+    async fn sync_checks(
         &self,
         fleet: &FleetName,
-        desired: &[WantedCheck],
-    ) -> Result<Kept, ProviderError> {
-        self.keep(fleet, desired).await
+        desired: &[DesiredCheck],
+    ) -> Result<CheckSyncResult, ProviderError> {
+        self.ensure_checks(fleet, desired).await
     }
 
-    async fn drop_checks(
+    async fn prune_checks(
         &self,
         fleet: &FleetName,
         keep: &BTreeSet<String>,
     ) -> Result<(), ProviderError> {
-        self.drop_all_but(fleet, keep).await
+        self.delete_checks_except(fleet, keep).await
     }
 }

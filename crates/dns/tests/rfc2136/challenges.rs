@@ -5,35 +5,35 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use async_trait::async_trait;
-use hafleet_dns::challenge::{ChallengeError, ChallengeZone, Owner, Proofs};
+use hafleet_dns::challenge::{ChallengeError, ChallengeZone, ChallengeOwner, ChallengeDigests};
 use hafleet_dns::provider::Change;
-use hafleet_dns::{Provider, ProviderError, RecordData, RecordType, Zones};
+use hafleet_dns::{Provider, ProviderError, RecordData, RecordType, ZoneLookup};
 use hafleet_model::FleetName;
 use hafleet_model::spec::DnsProvider;
 use tokio::time::Instant;
 
 use crate::knot::Knot;
-use crate::updates::{server, set};
+use crate::updates::{name_server, record_set};
 
-const LIMIT: Duration = Duration::from_secs(60);
+const PROPAGATION_TIMEOUT: Duration = Duration::from_secs(60);
 
-struct One(SharedServer);
+struct SingleZone(SharedServer);
 
 type SharedServer = Arc<hafleet_dns::rfc2136::NameServer>;
 
 #[async_trait]
-impl Zones for One {
+impl ZoneLookup for SingleZone {
     async fn open(&self, _: &DnsProvider, _: &str) -> Result<Arc<dyn Provider>, ProviderError> {
         Ok(self.0.clone())
     }
 }
 
-async fn zone(server: &SharedServer, fleet: &str) -> ChallengeZone {
-    let owner = Owner {
+async fn challenge_zone(server: &SharedServer, fleet: &str) -> ChallengeZone {
+    let owner = ChallengeOwner {
         fleet: FleetName::new(fleet).unwrap(),
-        authorities: vec!["a1".to_owned()],
+        ca_fingerprints: vec!["a1".to_owned()],
     };
-    let zones = One(server.clone());
+    let zones = SingleZone(server.clone());
     let opened = ChallengeZone::open(&zones, &DnsProvider::Route53, "example.com", owner).await;
     opened.unwrap()
 }
@@ -41,10 +41,10 @@ async fn zone(server: &SharedServer, fleet: &str) -> ChallengeZone {
 /// Starts Knot with `sets` in its zone.
 async fn start(sets: &[(&str, RecordType, &str)]) -> (Knot, SharedServer) {
     let knot = Knot::start();
-    let server = Arc::new(server(&knot));
+    let server = Arc::new(name_server(&knot));
     let batch: Vec<_> = sets
         .iter()
-        .map(|(name, kind, value)| Change::Upsert(set(name, kind.clone(), &[value])))
+        .map(|(name, kind, value)| Change::Upsert(record_set(name, kind.clone(), &[value])))
         .collect();
     if !batch.is_empty() {
         server.change(&batch).await.unwrap();
@@ -56,7 +56,7 @@ fn digest(number: usize) -> String {
     format!("{number:_>43}")
 }
 
-fn proofs(entries: &[(&str, &[usize])]) -> Proofs {
+fn challenges(entries: &[(&str, &[usize])]) -> ChallengeDigests {
     let entries = entries.iter().map(|(name, digests)| {
         let digests = digests.iter().copied().map(digest);
         ((*name).to_owned(), digests.collect())
@@ -65,7 +65,7 @@ fn proofs(entries: &[(&str, &[usize])]) -> Proofs {
 }
 
 /// Returns the zone's unquoted TXT values, keyed by name.
-async fn texts(server: &SharedServer) -> BTreeMap<String, BTreeSet<String>> {
+async fn txt_values(server: &SharedServer) -> BTreeMap<String, BTreeSet<String>> {
     let records = server.records().await.unwrap().into_iter();
     let txt_sets = records.filter(|set| set.key.record_type == RecordType::Txt);
     let txt_sets = txt_sets.filter_map(|set| match set.data {
@@ -93,29 +93,29 @@ async fn challenge_records_preserve_foreign_values() {
         ),
     ])
     .await;
-    let zone = zone(&server, "shop").await;
-    let order = proofs(&[("example.com", &[1, 2]), ("www.example.com", &[3])]);
+    let zone = challenge_zone(&server, "shop").await;
+    let order = challenges(&[("example.com", &[1, 2]), ("www.example.com", &[3])]);
     let written = zone.put(&order).await.unwrap();
-    let deadline = Instant::now() + LIMIT;
+    let deadline = Instant::now() + PROPAGATION_TIMEOUT;
     while !zone.is_ready(&written).await {
-        assert!(Instant::now() < deadline, "{:?}", texts(&server).await);
+        assert!(Instant::now() < deadline, "{:?}", txt_values(&server).await);
         tokio::time::sleep(Duration::from_millis(50)).await;
     }
-    let values = texts(&server).await;
+    let values = txt_values(&server).await;
     let apex = &values["_acme-challenge.example.com"];
     let expected = [digest(1), digest(2), "of another".to_owned()];
     assert!(expected.iter().all(|text| apex.contains(text)), "{apex:?}");
     assert!(values["www.acme.example.com"].contains(&digest(3)));
 
     // A write is no longer ready once one of its values has been removed.
-    let www = proofs(&[("www.example.com", &[3])]);
+    let www = challenges(&[("www.example.com", &[3])]);
     zone.remove(&www).await.unwrap();
     assert!(!zone.is_ready(&written).await);
     zone.remove(&order).await.unwrap();
     zone.remove(&order).await.unwrap();
     let remaining = BTreeSet::from(["of another".to_owned()]);
     let remaining = BTreeMap::from([("_acme-challenge.example.com".to_owned(), remaining)]);
-    assert_eq!(texts(&server).await, remaining);
+    assert_eq!(txt_values(&server).await, remaining);
 }
 
 #[tokio::test]
@@ -124,9 +124,9 @@ async fn concurrent_writers_lose_no_values() {
     let writers = (0..5).map(|writer| {
         let server = server.clone();
         tokio::spawn(async move {
-            let zone = zone(&server, "shop").await;
+            let zone = challenge_zone(&server, "shop").await;
             for value in 0..4 {
-                let order = proofs(&[("example.com", &[writer * 4 + value])]);
+                let order = challenges(&[("example.com", &[writer * 4 + value])]);
                 zone.put(&order).await.unwrap();
             }
         })
@@ -134,7 +134,7 @@ async fn concurrent_writers_lose_no_values() {
     for writer in writers.collect::<Vec<_>>() {
         writer.await.unwrap();
     }
-    let values = texts(&server).await;
+    let values = txt_values(&server).await;
     let values = &values["_acme-challenge.example.com"];
     let lost = (0..20).filter(|number| !values.contains(&digest(*number)));
     assert_eq!(lost.collect::<Vec<_>>(), [0; 0]);
@@ -143,16 +143,16 @@ async fn concurrent_writers_lose_no_values() {
 #[tokio::test]
 async fn sweep_removes_only_stale_values_of_own_fleet() {
     let (_knot, server) = start(&[]).await;
-    let old_leader = zone(&server, "shop").await;
-    let other_fleet = zone(&server, "site").await;
-    let stale = proofs(&[("example.com", &[1]), ("ns.example.com", &[2])]);
+    let old_leader = challenge_zone(&server, "shop").await;
+    let other_fleet = challenge_zone(&server, "site").await;
+    let stale = challenges(&[("example.com", &[1]), ("ns.example.com", &[2])]);
     old_leader.put(&stale).await.unwrap();
-    other_fleet.put(&proofs(&[("example.com", &[3])])).await.unwrap();
-    let new_leader = zone(&server, "shop").await;
-    new_leader.put(&proofs(&[("example.com", &[4])])).await.unwrap();
+    other_fleet.put(&challenges(&[("example.com", &[3])])).await.unwrap();
+    let new_leader = challenge_zone(&server, "shop").await;
+    new_leader.put(&challenges(&[("example.com", &[4])])).await.unwrap();
     let swept = new_leader.sweep(&[digest(4)].into()).await.unwrap();
     assert_eq!(swept, 2);
-    let values = texts(&server).await;
+    let values = txt_values(&server).await;
     assert_eq!(values.len(), 1, "{values:?}");
     let values = &values["_acme-challenge.example.com"];
     let digests = values.iter().filter(|text| text.len() == 43);
@@ -163,16 +163,16 @@ async fn sweep_removes_only_stale_values_of_own_fleet() {
 #[tokio::test]
 async fn wildcard_shadowing_and_invalid_digests_are_rejected() {
     let (_knot, server) = start(&[("*.example.com", RecordType::A, "192.0.2.1")]).await;
-    let zone = zone(&server, "shop").await;
-    let error = zone.put(&proofs(&[("www.example.com", &[1])])).await;
+    let zone = challenge_zone(&server, "shop").await;
+    let error = zone.put(&challenges(&[("www.example.com", &[1])])).await;
     let error = error.unwrap_err();
-    assert!(matches!(error, ChallengeError::Hides { .. }), "{error}");
+    assert!(matches!(error, ChallengeError::ShadowsWildcard { .. }), "{error}");
     assert!(error.to_string().contains("certificate for *.example.com"));
-    let wildcard_order = proofs(&[("example.com", &[1])]);
+    let wildcard_order = challenges(&[("example.com", &[1])]);
     zone.put(&wildcard_order).await.unwrap();
     let injected = BTreeSet::from(["\" \"x".to_owned()]);
     let error = zone
         .put(&[("example.com".to_owned(), injected)].into())
         .await;
-    assert!(matches!(error, Err(ChallengeError::NoDigest { .. })));
+    assert!(matches!(error, Err(ChallengeError::InvalidDigest { .. })));
 }

@@ -8,7 +8,7 @@ use hafleet_dns::lease::Claimant;
 use hafleet_dns::provider::Change;
 use hafleet_dns::rfc2136::{NameServer, UpdateKey};
 use hafleet_dns::route53::{Route53, Route53Settings};
-use hafleet_dns::service::{NodeEvidence, Probe};
+use hafleet_dns::service::{NodeObservation, ProbeResult};
 use hafleet_dns::zones::Providers;
 use hafleet_dns::{
     Budget, Provider, ProviderError, PublicationInput, Publisher, RecordSet, RecordType,
@@ -18,28 +18,28 @@ use hafleet_model::spec::{
 };
 use hafleet_model::{FleetName, NodeId, Term};
 
-use crate::knot::{Knot, SECRET};
+use crate::knot::{Knot, TSIG_SECRET};
 
 fn key() -> UpdateKey {
-    UpdateKey::new("fleet", "hmac-sha256", SECRET).unwrap()
+    UpdateKey::new("fleet", "hmac-sha256", TSIG_SECRET).unwrap()
 }
 
-pub(crate) fn server(knot: &Knot) -> NameServer {
+pub(crate) fn name_server(knot: &Knot) -> NameServer {
     NameServer::new(knot.address(), "example.com", Some(key())).unwrap()
 }
 
-pub(crate) fn set(name: &str, record_type: RecordType, values: &[&str]) -> RecordSet {
+pub(crate) fn record_set(name: &str, record_type: RecordType, values: &[&str]) -> RecordSet {
     let values = values.iter().map(|value| (*value).to_owned());
     RecordSet::simple(name, record_type, 30, values)
 }
 
-fn text(value: &str) -> RecordSet {
+fn ownership_txt(value: &str) -> RecordSet {
     let quoted = format!("\"{value}\"");
-    set("_hafleet.www.example.com", RecordType::Txt, &[&quoted])
+    record_set("_hafleet.www.example.com", RecordType::Txt, &[&quoted])
 }
 
 /// Counts the record sets, excluding those that the zone started with.
-async fn written(server: &NameServer) -> usize {
+async fn count_written_sets(server: &NameServer) -> usize {
     let records = server.records().await.unwrap();
     let is_initial = |set: &RecordSet| {
         set.key.name == "ns.example.com" || matches!(set.key.record_type, RecordType::Other(_))
@@ -54,16 +54,16 @@ fn is_rejected<T>(result: &Result<T, ProviderError>) -> bool {
 #[tokio::test]
 async fn records_can_be_created_read_and_deleted() {
     let knot = Knot::start();
-    let server = server(&knot);
+    let server = name_server(&knot);
     let sets = [
-        set(
+        record_set(
             "www.example.com",
             RecordType::A,
             &["192.0.2.1", "192.0.2.2"],
         ),
-        set("*.example.com", RecordType::Aaaa, &["2001:db8::1"]),
-        set("shop.example.com", RecordType::Cname, &["www.example.com"]),
-        text("a b"),
+        record_set("*.example.com", RecordType::Aaaa, &["2001:db8::1"]),
+        record_set("shop.example.com", RecordType::Cname, &["www.example.com"]),
+        ownership_txt("a b"),
     ];
     let batch: Vec<_> = sets.iter().cloned().map(Change::Create).collect();
     server.change(&batch).await.unwrap();
@@ -73,24 +73,24 @@ async fn records_can_be_created_read_and_deleted() {
     }
     let batch: Vec<_> = sets.iter().cloned().map(Change::Delete).collect();
     server.change(&batch).await.unwrap();
-    assert_eq!(written(&server).await, 0);
+    assert_eq!(count_written_sets(&server).await, 0);
 
     // A CNAME conflicts with existing records of any type.
-    let conflicting = set("mail.example.com", RecordType::Cname, &["www.example.com"]);
+    let conflicting = record_set("mail.example.com", RecordType::Cname, &["www.example.com"]);
     assert!(is_rejected(&server.change(&[Change::Create(conflicting)]).await));
 }
 
 #[tokio::test]
 async fn updates_are_atomic_compare_and_swap() {
     let knot = Knot::start();
-    let server = server(&knot);
-    let www = |address| set("www.example.com", RecordType::A, &[address]);
-    let first = [Change::Create(text("1")), Change::Create(www("192.0.2.1"))];
+    let server = name_server(&knot);
+    let www = |address| record_set("www.example.com", RecordType::A, &[address]);
+    let first = [Change::Create(ownership_txt("1")), Change::Create(www("192.0.2.1"))];
     server.change(&first).await.unwrap();
     let swap = |from, to, address| {
         [
-            Change::Delete(text(from)),
-            Change::Create(text(to)),
+            Change::Delete(ownership_txt(from)),
+            Change::Create(ownership_txt(to)),
             Change::Upsert(www(address)),
         ]
     };
@@ -99,23 +99,23 @@ async fn updates_are_atomic_compare_and_swap() {
         &server.change(&swap("1", "3", "192.0.2.3")).await
     ));
     assert!(is_rejected(&server.change(&first).await));
-    let mismatched = set(
+    let mismatched = record_set(
         "www.example.com",
         RecordType::A,
         &["192.0.2.2", "192.0.2.9"],
     );
     assert!(is_rejected(&server.change(&[Change::Delete(mismatched)]).await));
-    let conflicting = set("www.example.com", RecordType::Cname, &["x.example.com"]);
+    let conflicting = record_set("www.example.com", RecordType::Cname, &["x.example.com"]);
     assert!(is_rejected(&server.change(&[Change::Create(conflicting)]).await));
     let records = server.records().await.unwrap();
-    assert!(records.contains(&www("192.0.2.2")) && records.contains(&text("2")));
+    assert!(records.contains(&www("192.0.2.2")) && records.contains(&ownership_txt("2")));
 }
 
 #[tokio::test]
 async fn denial_wrong_zone_and_outage_are_distinguished() {
     let mut knot = Knot::start();
     let wrong_secret = UpdateKey::new("fleet", "hmac-sha256", "d3Jvbmc=").unwrap();
-    let unknown_key = UpdateKey::new("other", "hmac-sha256", SECRET).unwrap();
+    let unknown_key = UpdateKey::new("other", "hmac-sha256", TSIG_SECRET).unwrap();
     let cases = [
         (None, "requires a TSIG key"),
         (Some(wrong_secret), "the secret of the key fleet does not match"),
@@ -123,34 +123,34 @@ async fn denial_wrong_zone_and_outage_are_distinguished() {
     ];
     for (key, expected) in cases {
         let client = NameServer::new(knot.address(), "example.com", key).unwrap();
-        let change = [Change::Create(text("1"))];
+        let change = [Change::Create(ownership_txt("1"))];
         let changed = client.change(&change).await.map(|_| ());
         let read = client.records().await.map(|_| ());
         for error in [changed.unwrap_err(), read.unwrap_err()] {
-            assert!(matches!(error, ProviderError::Refused { .. }), "{error:?}");
+            assert!(matches!(error, ProviderError::Denied { .. }), "{error:?}");
             assert!(error.to_string().contains(expected), "{error}");
         }
     }
     let wrong_zone = NameServer::new(knot.address(), "example.org", Some(key())).unwrap();
     let error = wrong_zone.records().await.unwrap_err();
-    assert!(matches!(error, ProviderError::Zone { .. }), "{error:?}");
+    assert!(matches!(error, ProviderError::InvalidZone { .. }), "{error:?}");
     let error = error.to_string();
     assert!(error.contains("not the primary for this zone"), "{error}");
-    let server = server(&knot);
+    let server = name_server(&knot);
     knot.stop();
     let error = server.records().await.unwrap_err();
-    assert!(matches!(error, ProviderError::Unknown { .. }), "{error:?}");
+    assert!(matches!(error, ProviderError::Unreachable { .. }), "{error:?}");
 }
 
-fn scene(knot: &Knot, leader: &str, term: u64, up: [bool; 3]) -> PublicationInput {
-    let node = |last_octet: u8, is_up: bool| NodeEvidence {
+fn publication_input(knot: &Knot, leader: &str, term: u64, up: [bool; 3]) -> PublicationInput {
+    let node = |last_octet: u8, is_up: bool| NodeObservation {
         addresses: [(NodeAddress::Public, [192, 0, 2, last_octet].into())].into(),
         weight: 1,
         is_live: is_up,
         is_serving: is_up,
         has_spec: true,
         is_drained: false,
-        probe: (!is_up).then_some(Probe::Fails),
+        probe: (!is_up).then_some(ProbeResult::Failed),
     };
     let record = PublishedName {
         zone: "example.com".into(),
@@ -173,10 +173,10 @@ fn scene(knot: &Knot, leader: &str, term: u64, up: [bool; 3]) -> PublicationInpu
     PublicationInput {
         claimant: Claimant {
             fleet: FleetName::new("shop").unwrap(),
-            authorities: Vec::new(),
+            ca_fingerprints: Vec::new(),
             node: NodeId::new(leader).unwrap(),
             term: Term(term),
-            has_majority: true,
+            has_quorum: true,
         },
         nodes: (1..)
             .zip(up)
@@ -194,14 +194,14 @@ fn scene(knot: &Knot, leader: &str, term: u64, up: [bool; 3]) -> PublicationInpu
 fn publisher() -> Publisher {
     let budget = Budget::new(1000);
     let route53 = Route53::new(Route53Settings::default(), budget.clone());
-    let updater = UpdateKey::new("updater", "hmac-sha256", SECRET).unwrap();
+    let updater = UpdateKey::new("updater", "hmac-sha256", TSIG_SECRET).unwrap();
     let keys = BTreeMap::from([("fleet".to_owned(), key()), ("updater".to_owned(), updater)]);
     Publisher::new(Arc::new(Providers::new(route53, keys)), budget)
 }
 
 async fn addresses(knot: &Knot) -> Vec<String> {
-    let records = server(knot).records().await.unwrap();
-    let www = set("www.example.com", RecordType::A, &[]).key;
+    let records = name_server(knot).records().await.unwrap();
+    let www = record_set("www.example.com", RecordType::A, &[]).key;
     let existing = records.into_iter().find(|set| set.key == www);
     match existing.map(|set| set.data) {
         Some(hafleet_dns::RecordData::Values { values, .. }) => values.into_iter().collect(),
@@ -213,38 +213,38 @@ async fn addresses(knot: &Knot) -> Vec<String> {
 async fn records_are_published_fenced_and_released() {
     let mut knot = Knot::start();
     let (mut old, mut new) = (publisher(), publisher());
-    let round = old.round(&scene(&knot, "n1", 1, [true; 3])).await;
+    let round = old.run_round(&publication_input(&knot, "n1", 1, [true; 3])).await;
     assert!(
         round.names.iter().all(|name| name.held_back.is_empty()),
         "{round:?}"
     );
     assert_eq!(addresses(&knot).await.len(), 3);
-    let two_up = scene(&knot, "n2", 2, [false, true, true]);
-    new.round(&two_up).await;
-    let round = old.round(&scene(&knot, "n1", 1, [true, false, true])).await;
+    let two_up = publication_input(&knot, "n2", 2, [false, true, true]);
+    new.run_round(&two_up).await;
+    let round = old.run_round(&publication_input(&knot, "n1", 1, [true, false, true])).await;
     assert_eq!(round.rival.unwrap().term, Term(2));
     assert_eq!(addresses(&knot).await, ["192.0.2.2", "192.0.2.3"]);
 
     // Publishing resumes after an outage of the name server.
     knot.stop();
-    let one_up = scene(&knot, "n2", 2, [false, true, false]);
-    let round = new.round(&one_up).await;
+    let one_up = publication_input(&knot, "n2", 2, [false, true, false]);
+    let round = new.run_round(&one_up).await;
     assert!(
         round.names[0]
             .held_back
             .concat()
             .contains("is unreachable")
     );
-    knot.start_again();
+    knot.restart();
     let deadline = tokio::time::Instant::now() + Duration::from_secs(60);
     while addresses(&knot).await != ["192.0.2.2"] {
         assert!(tokio::time::Instant::now() < deadline, "{round:?}");
-        let round = new.round(&one_up).await;
-        tokio::time::sleep(round.next.min(Duration::from_millis(200))).await;
+        let round = new.run_round(&one_up).await;
+        tokio::time::sleep(round.next_round_in.min(Duration::from_millis(200))).await;
     }
     let released = new.release(&one_up, &[]).await.unwrap();
     assert_eq!(released, ["shop.example.com", "www.example.com"]);
-    assert_eq!(written(&server(&knot)).await, 0);
+    assert_eq!(count_written_sets(&name_server(&knot)).await, 0);
 }
 
 /// Returns `input` with a different TSIG key for its first record.
@@ -259,12 +259,12 @@ fn with_key(mut input: PublicationInput, key: &str) -> PublicationInput {
 async fn corrected_key_is_used_in_the_next_round() {
     let knot = Knot::start();
     let mut publisher = publisher();
-    let input = scene(&knot, "n1", 1, [true; 3]);
-    let round = publisher.round(&with_key(input.clone(), "updater")).await;
+    let input = publication_input(&knot, "n1", 1, [true; 3]);
+    let round = publisher.run_round(&with_key(input.clone(), "updater")).await;
     let reason = round.names[0].held_back.concat();
     assert!(reason.contains("the key updater, or has not authorised it"), "{reason}");
     assert_eq!(addresses(&knot).await, [""; 0]);
-    publisher.round(&input).await;
+    publisher.run_round(&input).await;
     assert_eq!(addresses(&knot).await.len(), 3);
 }
 
@@ -272,7 +272,7 @@ async fn corrected_key_is_used_in_the_next_round() {
 async fn each_name_is_written_with_its_own_key() {
     let knot = Knot::start();
     let mut publisher = publisher();
-    let mut input = scene(&knot, "n1", 1, [true; 3]);
+    let mut input = publication_input(&knot, "n1", 1, [true; 3]);
     let mut api = with_key(input.clone(), "updater")
         .publication
         .records
@@ -280,10 +280,10 @@ async fn each_name_is_written_with_its_own_key() {
     api.name = "api.example.com".into();
     api.aliases.clear();
     input.publication.records.push(api);
-    let round = publisher.round(&input).await;
-    assert!(round.troubles.is_empty(), "{round:?}");
-    let records = server(&knot).records().await.unwrap();
-    let api = set(
+    let round = publisher.run_round(&input).await;
+    assert!(round.zone_errors.is_empty(), "{round:?}");
+    let records = name_server(&knot).records().await.unwrap();
+    let api = record_set(
         "api.example.com",
         RecordType::A,
         &["192.0.2.1", "192.0.2.2", "192.0.2.3"],
@@ -292,15 +292,15 @@ async fn each_name_is_written_with_its_own_key() {
     assert_eq!(addresses(&knot).await.len(), 3);
 
     // A key that the server does not know blocks only the name that uses it.
-    let unknown = UpdateKey::new("unknown", "hmac-sha256", SECRET).unwrap();
+    let unknown = UpdateKey::new("unknown", "hmac-sha256", TSIG_SECRET).unwrap();
     let budget = Budget::new(1000);
     let route53 = Route53::new(Route53Settings::default(), budget.clone());
     let keys = BTreeMap::from([("fleet".to_owned(), key()), ("updater".to_owned(), unknown)]);
     let mut successor = Publisher::new(Arc::new(Providers::new(route53, keys)), budget);
     input.claimant.term = Term(2);
-    let nodes = scene(&knot, "n1", 2, [true, false, true]).nodes;
+    let nodes = publication_input(&knot, "n1", 2, [true, false, true]).nodes;
     input.nodes = nodes;
-    let round = successor.round(&input).await;
+    let round = successor.run_round(&input).await;
     assert_eq!(addresses(&knot).await, ["192.0.2.1", "192.0.2.3"]);
     let mut names = round.names.iter();
     let api = names.find(|name| name.name == "api.example.com").unwrap();

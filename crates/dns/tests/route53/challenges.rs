@@ -2,16 +2,16 @@
 
 use std::collections::BTreeMap;
 
-use hafleet_dns::challenge::{ChallengeError, ChallengeZone, Owner, Proofs};
+use hafleet_dns::challenge::{ChallengeError, ChallengeZone, ChallengeOwner, ChallengeDigests};
 use hafleet_dns::provider::Change;
 use hafleet_dns::zones::Providers;
 use hafleet_dns::{Provider as _, RecordSet, RecordType};
 use hafleet_model::FleetName;
 use hafleet_model::spec::DnsProvider;
 
-use crate::stage::{Stage, a, until};
+use crate::harness::{Harness, a_record, wait_for};
 
-fn proofs(name: &str, digests: &[char]) -> Proofs {
+fn challenges(name: &str, digests: &[char]) -> ChallengeDigests {
     let digests = digests.iter().map(|digest| digest.to_string().repeat(43));
     [(name.to_owned(), digests.collect())].into()
 }
@@ -19,47 +19,47 @@ fn proofs(name: &str, digests: &[char]) -> Proofs {
 #[tokio::test]
 async fn challenges_are_written_and_removed_in_a_paginated_zone() {
     // Each change stays pending for 100 ms, during which the zone throttles other changes.
-    let harness = Stage::start(&[("STRICT_R53_PRIOR_MS", "100")]);
-    harness.zone("example.com", false).await;
+    let harness = Harness::start(&[("STRICT_R53_PRIOR_MS", "100")]);
+    harness.create_zone("example.com", false).await;
     let route53 = harness.route53();
     let provider = route53.zone("example.com").await.unwrap();
     let txt = |name: &str, value: &str| {
         RecordSet::simple(name, RecordType::Txt, 300, [format!("\"{value}\"")])
     };
     let sets = [
-        a("www.example.com", "192.0.2.1"),
-        a("*.shop.example.com", "192.0.2.1"),
+        a_record("www.example.com", "192.0.2.1"),
+        a_record("*.shop.example.com", "192.0.2.1"),
         txt("_acme-challenge.www.example.com", "of another"),
     ];
-    let filler = (0..6).map(|number| a(&format!("a{number}.example.com"), "192.0.2.1"));
+    let filler = (0..6).map(|number| a_record(&format!("a{number}.example.com"), "192.0.2.1"));
     let batch: Vec<_> = filler.chain(sets.clone()).map(Change::Create).collect();
     provider.change(&batch).await.unwrap();
     let before = provider.records().await.unwrap();
 
     let zones = Providers::new(route53, BTreeMap::new());
-    let owner = Owner {
+    let owner = ChallengeOwner {
         fleet: FleetName::new("shop").unwrap(),
-        authorities: Vec::new(),
+        ca_fingerprints: Vec::new(),
     };
     let zone = ChallengeZone::open(&zones, &DnsProvider::Route53, "example.com", owner).await;
     let zone = zone.unwrap();
     let (www, shop) = (
-        proofs("www.example.com", &['a', 'b']),
-        proofs("shop.example.com", &['c']),
+        challenges("www.example.com", &['a', 'b']),
+        challenges("shop.example.com", &['c']),
     );
     // Write two orders concurrently.
     let (written, other) = tokio::join!(zone.put(&www), zone.put(&shop));
     other.unwrap();
     let written = written.unwrap();
-    until("propagation to all name servers", async || {
+    wait_for("propagation to all name servers", async || {
         zone.is_ready(&written).await.then_some(())
     })
     .await;
     let records = provider.records().await.unwrap();
     let mut formatted = records.iter().map(|set| format!("{set:?}"));
     assert!(formatted.any(|set| set.contains("of another") && set.contains(&"b".repeat(43))));
-    let shadowing = zone.put(&proofs("x.shop.example.com", &['d'])).await;
-    assert!(matches!(shadowing, Err(ChallengeError::Hides { .. })));
+    let shadowing = zone.put(&challenges("x.shop.example.com", &['d'])).await;
+    assert!(matches!(shadowing, Err(ChallengeError::ShadowsWildcard { .. })));
 
     zone.remove(&www).await.unwrap();
     assert_eq!(zone.sweep(&Default::default()).await, Ok(1));

@@ -3,19 +3,19 @@
 use std::time::Duration;
 
 use aws_sdk_route53::types::{HealthCheck, HealthCheckType, TagResourceType};
-use hafleet_dns::publisher::Round;
+use hafleet_dns::publisher::RoundReport;
 use hafleet_dns::{Provider as _, PublicationInput, Publisher, RecordSet};
 use hafleet_model::spec::{DnsHealthCheck, Routing, TimeSpan};
 
-use crate::published::{id, name, node, publisher, scene};
-use crate::stage::{Stage, until};
+use crate::publishing::{id, published_name, node, publisher, publication_input};
+use crate::harness::{Harness, wait_for};
 
-async fn checks(harness: &Stage) -> Vec<HealthCheck> {
-    let response = harness.aside.list_health_checks().send().await.unwrap();
+async fn list_checks(harness: &Harness) -> Vec<HealthCheck> {
+    let response = harness.direct_client.list_health_checks().send().await.unwrap();
     response.health_checks().to_vec()
 }
 
-async fn sets(harness: &Stage) -> Vec<RecordSet> {
+async fn identified_sets(harness: &Harness) -> Vec<RecordSet> {
     let zone = harness.route53().zone("example.com").await.unwrap();
     let mut records = zone.records().await.unwrap();
     records.retain(|set| set.key.identifier.is_some());
@@ -23,17 +23,17 @@ async fn sets(harness: &Stage) -> Vec<RecordSet> {
 }
 
 /// Runs rounds until no health check work is pending.
-async fn settled(publisher: &mut Publisher, input: &PublicationInput) -> Round {
-    until("health checks to settle", async || {
-        let round = publisher.round(input).await;
-        let is_busy = round.next < Duration::from_secs(1);
+async fn run_until_settled(publisher: &mut Publisher, input: &PublicationInput) -> RoundReport {
+    wait_for("health checks to settle", async || {
+        let round = publisher.run_round(input).await;
+        let is_busy = round.next_round_in < Duration::from_secs(1);
         tokio::time::sleep(Duration::from_millis(20)).await;
         (!is_busy).then_some(round)
     })
     .await
 }
 
-fn check(port: u16, path: Option<&str>) -> Option<DnsHealthCheck> {
+fn health_check(port: u16, path: Option<&str>) -> Option<DnsHealthCheck> {
     Some(DnsHealthCheck {
         port,
         path: path.map(str::to_owned),
@@ -44,16 +44,16 @@ fn check(port: u16, path: Option<&str>) -> Option<DnsHealthCheck> {
 
 #[tokio::test]
 async fn health_checks_follow_published_nodes_and_spec() {
-    let harness = Stage::start(&[]);
-    harness.zone("example.com", false).await;
-    let mut multivalue = name("each.example.com", Routing::Multivalue);
-    multivalue.health_check = check(443, None);
-    let mut input = scene("n1", 1, vec![multivalue]);
+    let harness = Harness::start(&[]);
+    harness.create_zone("example.com", false).await;
+    let mut multivalue = published_name("each.example.com", Routing::Multivalue);
+    multivalue.health_check = health_check(443, None);
+    let mut input = publication_input("n1", 1, vec![multivalue]);
     let mut publisher = publisher(&harness);
-    settled(&mut publisher, &input).await;
-    let created = checks(&harness).await;
+    run_until_settled(&mut publisher, &input).await;
+    let created = list_checks(&harness).await;
     assert_eq!(created.len(), 3);
-    for set in sets(&harness).await {
+    for set in identified_sets(&harness).await {
         let check = created
             .iter()
             .find(|check| Some(check.id()) == set.health_check.as_deref());
@@ -68,7 +68,7 @@ async fn health_checks_follow_published_nodes_and_spec() {
         };
         assert!(values.contains(config.ip_address().unwrap()));
     }
-    let tags = harness.aside.list_tags_for_resource();
+    let tags = harness.direct_client.list_tags_for_resource();
     let tags = tags
         .resource_type(TagResourceType::Healthcheck)
         .resource_id(created[0].id());
@@ -80,12 +80,12 @@ async fn health_checks_follow_published_nodes_and_spec() {
     );
 
     // A new leader reuses the checks, and deletes the check of a failed node.
-    let mut successor = crate::published::publisher(&harness);
+    let mut successor = crate::publishing::publisher(&harness);
     input.claimant.term = hafleet_model::Term(2);
     input.nodes.insert(id("n3"), node(3, false));
-    let round = settled(&mut successor, &input).await;
+    let round = run_until_settled(&mut successor, &input).await;
     assert_eq!(round.names[0].held_back, [""; 0]);
-    let remaining = checks(&harness).await;
+    let remaining = list_checks(&harness).await;
     assert_eq!(remaining.len(), 2);
     assert!(
         remaining.iter()
@@ -93,9 +93,9 @@ async fn health_checks_follow_published_nodes_and_spec() {
     );
 
     // A new port updates the checks in place, but a new type replaces them.
-    input.publication.records[0].health_check = check(8443, None);
-    settled(&mut successor, &input).await;
-    let mut changed: Vec<_> = checks(&harness).await;
+    input.publication.records[0].health_check = health_check(8443, None);
+    run_until_settled(&mut successor, &input).await;
+    let mut changed: Vec<_> = list_checks(&harness).await;
     assert!(
         changed
             .iter()
@@ -103,9 +103,9 @@ async fn health_checks_follow_published_nodes_and_spec() {
     );
     changed.retain(|check| remaining.iter().any(|old| old.id() == check.id()));
     assert_eq!(changed.len(), 2);
-    input.publication.records[0].health_check = check(80, Some("/up"));
-    settled(&mut successor, &input).await;
-    let replacements = checks(&harness).await;
+    input.publication.records[0].health_check = health_check(80, Some("/up"));
+    run_until_settled(&mut successor, &input).await;
+    let replacements = list_checks(&harness).await;
     assert_eq!(replacements.len(), 2);
     let config = replacements[0].health_check_config().unwrap();
     let host = Some("each.example.com");
@@ -117,7 +117,7 @@ async fn health_checks_follow_published_nodes_and_spec() {
         ),
         (&HealthCheckType::Http, Some("/up"), host)
     );
-    for set in sets(&harness).await {
+    for set in identified_sets(&harness).await {
         assert!(
             replacements
                 .iter()
@@ -126,8 +126,8 @@ async fn health_checks_follow_published_nodes_and_spec() {
     }
     // The check must use HTTPS, because HAProxy closes plaintext connections to a TLS port.
     input.tls_ports = [80].into();
-    settled(&mut successor, &input).await;
-    for check in self::checks(&harness).await {
+    run_until_settled(&mut successor, &input).await;
+    for check in self::list_checks(&harness).await {
         let config = check.health_check_config().unwrap();
         assert_eq!(
             (config.r#type(), config.enable_sni()),
@@ -136,10 +136,10 @@ async fn health_checks_follow_published_nodes_and_spec() {
         assert_eq!(config.fully_qualified_domain_name(), host);
     }
     input.publication.records[0].health_check = None;
-    settled(&mut successor, &input).await;
-    assert_eq!(checks(&harness).await.len(), 0);
+    run_until_settled(&mut successor, &input).await;
+    assert_eq!(list_checks(&harness).await.len(), 0);
     assert!(
-        sets(&harness)
+        identified_sets(&harness)
             .await
             .iter()
             .all(|set| set.health_check.is_none())
@@ -148,18 +148,18 @@ async fn health_checks_follow_published_nodes_and_spec() {
 
 #[tokio::test]
 async fn failover_primary_uses_calculated_check() {
-    let harness = Stage::start(&[]);
-    harness.zone("example.com", false).await;
+    let harness = Harness::start(&[]);
+    harness.create_zone("example.com", false).await;
     let routing = Routing::Failover {
         primary: vec![id("n1"), id("n2")],
     };
-    let mut failover = name("pair.example.com", routing);
-    failover.health_check = check(80, None);
-    let input = scene("n1", 1, vec![failover]);
+    let mut failover = published_name("pair.example.com", routing);
+    failover.health_check = health_check(80, None);
+    let input = publication_input("n1", 1, vec![failover]);
     let mut publisher = publisher(&harness);
-    let round = settled(&mut publisher, &input).await;
+    let round = run_until_settled(&mut publisher, &input).await;
     assert_eq!(round.names[0].held_back, [""; 0]);
-    let checks = checks(&harness).await;
+    let checks = list_checks(&harness).await;
     let calculated = checks.iter().find(|check| {
         check.health_check_config().unwrap().r#type() == &HealthCheckType::Calculated
     });
@@ -167,10 +167,10 @@ async fn failover_primary_uses_calculated_check() {
     let config = calculated.health_check_config().unwrap();
     assert_eq!(config.health_threshold(), Some(1));
     assert_eq!(config.child_health_checks().len(), 2);
-    let sets = sets(&harness).await;
+    let sets = identified_sets(&harness).await;
     let primary = sets
         .iter()
-        .find(|set| set.policy == hafleet_dns::record::Policy::Primary);
+        .find(|set| set.policy == hafleet_dns::record::RoutingPolicy::Primary);
     assert_eq!(
         primary.unwrap().health_check.as_deref(),
         Some(calculated.id())

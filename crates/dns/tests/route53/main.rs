@@ -12,7 +12,7 @@
 mod aws;
 mod challenges;
 mod checks;
-mod many;
+mod large_fleet;
 mod provider;
-mod published;
-mod stage;
+mod publishing;
+mod harness;

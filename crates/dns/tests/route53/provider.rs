@@ -7,8 +7,8 @@ use hafleet_dns::{Budget, Ownership, Provider, ProviderError, RecordSet, RecordT
 use hafleet_model::{FleetName, NodeId, Term};
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 
-use crate::aws::{Fault, KEY};
-use crate::stage::{Stage, a, until};
+use crate::aws::{AwsFault, ACCESS_KEY_ID};
+use crate::harness::{Harness, a_record, wait_for};
 
 fn ownership(nonce: u64) -> RecordSet {
     Ownership {
@@ -17,26 +17,26 @@ fn ownership(nonce: u64) -> RecordSet {
         leader: NodeId::new("n1").unwrap(),
         sequence: nonce,
         nonce,
-        authority: None,
+        ca_fingerprint: None,
     }
     .record("www.example.com")
 }
 
 /// Returns a fenced batch that advances the ownership from sequence `from` and sets `address`.
-fn written(from: u64, address: &str) -> Vec<Change> {
+fn fenced_write(from: u64, address: &str) -> Vec<Change> {
     vec![
         Change::Delete(ownership(from)),
         Change::Create(ownership(from + 1)),
-        Change::Upsert(a("www.example.com", address)),
+        Change::Upsert(a_record("www.example.com", address)),
     ]
 }
 
 #[tokio::test]
 async fn zone_lookup_accepts_name_or_id_and_rejects_ambiguity() {
-    let harness = Stage::start(&[]);
+    let harness = Harness::start(&[]);
     let route53 = harness.route53();
-    let public = harness.zone("example.com", false).await;
-    harness.zone("sub.example.com", false).await;
+    let public = harness.create_zone("example.com", false).await;
+    harness.create_zone("sub.example.com", false).await;
     // Unlike AWS's zone IDs, moto's do not start with Z, so the prefix is needed.
     for name in [
         "example.com",
@@ -46,30 +46,30 @@ async fn zone_lookup_accepts_name_or_id_and_rejects_ambiguity() {
         assert_eq!(route53.zone(name).await.unwrap().zone(), public);
     }
     let error = route53.zone("example.org").await.unwrap_err();
-    assert!(matches!(error, ProviderError::Zone { .. }), "{error}");
-    let private = harness.zone("example.com", true).await;
+    assert!(matches!(error, ProviderError::InvalidZone { .. }), "{error}");
+    let private = harness.create_zone("example.com", true).await;
     let error = route53.zone("example.com").await.unwrap_err().to_string();
     assert!(error.contains(&format!("{public} (public)")), "{error}");
     assert!(error.contains(&format!("{private} (private)")), "{error}");
     let missing = route53.zone("Z0NOTTHERE").await.unwrap();
     let error = missing.records().await.unwrap_err();
-    assert!(matches!(error, ProviderError::Zone { .. }), "{error}");
+    assert!(matches!(error, ProviderError::InvalidZone { .. }), "{error}");
 }
 
 #[tokio::test]
 async fn all_pages_are_read_and_changes_reach_insync() {
-    let harness = Stage::start(&[]);
-    harness.zone("example.com", false).await;
+    let harness = Harness::start(&[]);
+    harness.create_zone("example.com", false).await;
     let zone = harness.route53().zone("example.com").await.unwrap();
     let address_sets: Vec<_> = (0..10)
-        .map(|number| a(&format!("w{number}.example.com"), "192.0.2.1"))
+        .map(|number| a_record(&format!("w{number}.example.com"), "192.0.2.1"))
         .collect();
     let alias = RecordSet {
         data: hafleet_dns::RecordData::Alias {
             zone: zone.zone().to_owned(),
             target: "w0.example.com".into(),
         },
-        ..a("example.com", "")
+        ..a_record("example.com", "")
     };
     let wildcard = RecordSet::simple("*.example.com", RecordType::Txt, 60, ["\"x y\"".to_owned()]);
     let sets: Vec<_> = address_sets.into_iter().chain([alias, wildcard]).collect();
@@ -81,7 +81,7 @@ async fn all_pages_are_read_and_changes_reach_insync() {
             .ok()
             .filter(|status| *status == ChangeStatus::InSync)
     };
-    until("INSYNC", is_in_sync).await;
+    wait_for("INSYNC", is_in_sync).await;
     let records = zone.records().await.unwrap();
     for set in &sets {
         assert!(records.contains(set), "{set:?} is not in {records:?}");
@@ -92,16 +92,16 @@ async fn all_pages_are_read_and_changes_reach_insync() {
 
 #[tokio::test]
 async fn stale_ownership_rejects_the_whole_batch() {
-    let harness = Stage::start(&[]);
-    harness.zone("example.com", false).await;
+    let harness = Harness::start(&[]);
+    harness.create_zone("example.com", false).await;
     let zone = harness.route53().zone("example.com").await.unwrap();
     let first = [
         Change::Create(ownership(1)),
-        Change::Create(a("www.example.com", "192.0.2.1")),
+        Change::Create(a_record("www.example.com", "192.0.2.1")),
     ];
     zone.change(&first).await.unwrap();
-    zone.change(&written(1, "192.0.2.2")).await.unwrap();
-    let error = zone.change(&written(1, "192.0.2.3")).await.unwrap_err();
+    zone.change(&fenced_write(1, "192.0.2.2")).await.unwrap();
+    let error = zone.change(&fenced_write(1, "192.0.2.3")).await.unwrap_err();
     assert!(matches!(error, ProviderError::Rejected { .. }), "{error:?}");
     assert!(
         error.to_string().contains("_hafleet.www.example.com"),
@@ -111,20 +111,20 @@ async fn stale_ownership_rejects_the_whole_batch() {
     assert!(matches!(error, ProviderError::Rejected { .. }), "{error:?}");
     let records = zone.records().await.unwrap();
     assert!(
-        records.contains(&a("www.example.com", "192.0.2.2")),
+        records.contains(&a_record("www.example.com", "192.0.2.2")),
         "{records:?}"
     );
     assert!(records.contains(&ownership(2)));
 }
 
 /// Sends four changes concurrently while `setting` admits only one, and returns the errors.
-async fn errors_of_four(setting: (&str, &str)) -> Vec<ProviderError> {
-    let harness = Stage::start(&[setting]);
-    harness.zone("example.com", false).await;
+async fn concurrent_change_errors(setting: (&str, &str)) -> Vec<ProviderError> {
+    let harness = Harness::start(&[setting]);
+    harness.create_zone("example.com", false).await;
     let zone = harness.route53().zone("example.com").await.unwrap();
     let batches: Vec<_> = (0..4)
         .map(|number| {
-            [Change::Create(a(
+            [Change::Create(a_record(
                 &format!("w{number}.example.com"),
                 "192.0.2.1",
             ))]
@@ -132,8 +132,8 @@ async fn errors_of_four(setting: (&str, &str)) -> Vec<ProviderError> {
         .collect();
     let changes = batches.iter().map(|batch| zone.change(batch));
     let results = futures_util::future::join_all(changes).await;
-    until("changes to be accepted again", async || {
-        let batch = [Change::Upsert(a("x.example.com", "192.0.2.1"))];
+    wait_for("changes to be accepted again", async || {
+        let batch = [Change::Upsert(a_record("x.example.com", "192.0.2.1"))];
         zone.change(&batch).await.ok()
     })
     .await;
@@ -146,7 +146,7 @@ async fn throttling_codes_are_reported_as_throttled() {
         (("STRICT_R53_RPS", "1"), "Throttling"),
         (("STRICT_R53_PRIOR_MS", "3000"), "PriorRequestNotComplete"),
     ] {
-        let errors = errors_of_four(setting).await;
+        let errors = concurrent_change_errors(setting).await;
         assert!(!errors.is_empty(), "{code}");
         for error in errors {
             let is_throttled = matches!(error, ProviderError::Throttled { .. });
@@ -157,22 +157,22 @@ async fn throttling_codes_are_reported_as_throttled() {
 
 #[tokio::test]
 async fn outage_is_reported_as_unreachable_until_recovery() {
-    let harness = Stage::start(&[]);
-    harness.zone("example.com", false).await;
+    let harness = Harness::start(&[]);
+    harness.create_zone("example.com", false).await;
     let zone = harness.route53().zone("example.com").await.unwrap();
-    harness.gate.set(Fault::Down);
-    let batch = [Change::Create(a("w.example.com", "192.0.2.1"))];
+    harness.gate.set_fault(AwsFault::Down);
+    let batch = [Change::Create(a_record("w.example.com", "192.0.2.1"))];
     for error in [
         zone.change(&batch).await.map(|_| ()).unwrap_err(),
         zone.records().await.map(|_| ()).unwrap_err(),
     ] {
-        assert!(matches!(error, ProviderError::Unknown { .. }), "{error:?}");
+        assert!(matches!(error, ProviderError::Unreachable { .. }), "{error:?}");
     }
-    harness.gate.set(Fault::None);
+    harness.gate.set_fault(AwsFault::None);
     zone.change(&batch).await.unwrap();
-    harness.gate.set(Fault::OtherPage);
+    harness.gate.set_fault(AwsFault::CaptivePortal);
     let error = zone.records().await.unwrap_err();
-    assert!(matches!(error, ProviderError::Unknown { .. }), "{error:?}");
+    assert!(matches!(error, ProviderError::Unreachable { .. }), "{error:?}");
 }
 
 /// Starts an endpoint that responds to every request with `body`. It delimits the response by closing the connection,
@@ -212,7 +212,7 @@ async fn truncated_response_is_an_error() {
             endpoint: Some(endpoint(body).await),
             region: Some("eu-west-1".into()),
             key: Some(StaticKey {
-                id: KEY.into(),
+                id: ACCESS_KEY_ID.into(),
                 secret: "nobody checks it".into(),
             }),
             ..Route53Settings::default()
@@ -221,9 +221,9 @@ async fn truncated_response_is_an_error() {
         route53.zone("Z0123").await.unwrap()
     };
     let error = zone(truncated_list).await.records().await.unwrap_err();
-    assert!(matches!(error, ProviderError::Unknown { .. }), "{error:?}");
+    assert!(matches!(error, ProviderError::Unreachable { .. }), "{error:?}");
     assert!(error.to_string().contains("is truncated"), "{error}");
-    let batch = [Change::Create(a("a.example.com", "192.0.2.1"))];
+    let batch = [Change::Create(a_record("a.example.com", "192.0.2.1"))];
     let error = zone(truncated_change).await.change(&batch).await.unwrap_err();
-    assert!(matches!(error, ProviderError::Unknown { .. }), "{error:?}");
+    assert!(matches!(error, ProviderError::Unreachable { .. }), "{error:?}");
 }

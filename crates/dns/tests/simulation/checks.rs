@@ -6,12 +6,12 @@ use std::time::Duration;
 use hafleet_dns::PublicationInput;
 use hafleet_model::spec::{DnsHealthCheck, NodeAddress, Routing, TimeSpan};
 
-use crate::rounds::{Stage, held_back, of, without};
-use crate::scene::{id, scene};
+use crate::rounds::{Harness, held_back, status_of, with_dead_node};
+use crate::fixtures::{id, publication_input};
 use crate::zone::{Faults, Zone};
 
 /// Enough time to sync health checks and attach them to the records.
-const A_MOMENT: Duration = Duration::from_secs(2);
+const SYNC_TIME: Duration = Duration::from_secs(2);
 
 /// Reduces `input` to `each.test` and gives that name a health check.
 pub(crate) fn with_checks(mut input: PublicationInput) -> PublicationInput {
@@ -25,7 +25,7 @@ pub(crate) fn with_checks(mut input: PublicationInput) -> PublicationInput {
     input
 }
 
-fn checks(zone: &Zone) -> Vec<String> {
+fn attached_check_ids(zone: &Zone) -> Vec<String> {
     let sets = zone.records().into_iter();
     sets.filter_map(|set| set.health_check).collect()
 }
@@ -33,79 +33,79 @@ fn checks(zone: &Zone) -> Vec<String> {
 #[tokio::test(start_paused = true)]
 async fn health_checks_never_delay_records() {
     let zone = Arc::new(Zone::default());
-    let (mut old, mut new) = (Stage::at(&zone, 1), Stage::at(&zone, 2));
-    old.round(&with_checks(scene("a", 1))).await;
+    let (mut old, mut new) = (Harness::with_zone(&zone, 1), Harness::with_zone(&zone, 2));
+    old.round(&with_checks(publication_input("a", 1))).await;
     assert_eq!(zone.values("each.test").len(), 3, "records must be published before any check exists");
-    old.run(&with_checks(scene("a", 1)), A_MOMENT).await;
-    assert_eq!(checks(&zone).len(), 3);
+    old.run_for(&with_checks(publication_input("a", 1)), SYNC_TIME).await;
+    assert_eq!(attached_check_ids(&zone).len(), 3);
 
     // The check of a failed node is deleted after its record.
-    let n1_dead = with_checks(without(scene("a", 1), "n1"));
-    old.access.calls();
+    let n1_dead = with_checks(with_dead_node(publication_input("a", 1), "n1"));
+    old.client.take_calls();
     old.round(&n1_dead).await;
-    assert_eq!(old.access.calls(), ["change", "records"]);
-    assert_eq!(checks(&zone), ["id of each.test n2", "id of each.test n3"]);
-    old.run(&n1_dead, A_MOMENT).await;
-    assert!(old.access.calls().contains(&"drop_checks"));
+    assert_eq!(old.client.take_calls(), ["change", "records"]);
+    assert_eq!(attached_check_ids(&zone), ["id of each.test n2", "id of each.test n3"]);
+    old.run_for(&n1_dead, SYNC_TIME).await;
+    assert!(old.client.take_calls().contains(&"drop_checks"));
 
     // A leader without access to health checks keeps the attached ones.
-    new.access.set(Faults {
-        are_checks_refused: true,
+    new.client.set_faults(Faults {
+        are_checks_denied: true,
         ..Faults::default()
     });
-    let input = with_checks(without(scene("b", 2), "n2"));
+    let input = with_checks(with_dead_node(publication_input("b", 2), "n2"));
     new.round(&input).await;
     assert_eq!(zone.values("each.test"), ["192.0.2.1", "192.0.2.3"]);
-    assert_eq!(checks(&zone), ["id of each.test n3"]);
-    let round = new.run(&input, A_MOMENT).await;
+    assert_eq!(attached_check_ids(&zone), ["id of each.test n3"]);
+    let round = new.run_for(&input, SYNC_TIME).await;
     assert!(held_back(&round).contains("failed to update health checks"));
-    assert!(round.troubles.is_empty());
+    assert!(round.zone_errors.is_empty());
 }
 
 #[tokio::test(start_paused = true)]
 async fn failed_check_sync_backs_off() {
-    let mut harness = Stage::new();
-    harness.access.set(Faults {
-        are_checks_refused: true,
+    let mut harness = Harness::new();
+    harness.client.set_faults(Faults {
+        are_checks_denied: true,
         ..Faults::default()
     });
-    let input = with_checks(scene("a", 1));
-    harness.run(&input, Duration::from_secs(3600)).await;
-    let calls = harness.access.calls();
+    let input = with_checks(publication_input("a", 1));
+    harness.run_for(&input, Duration::from_secs(3600)).await;
+    let calls = harness.client.take_calls();
     let attempts = calls.iter().filter(|call| **call == "keep_checks").count();
     assert!((8..=14).contains(&attempts), "{attempts} within an hour");
-    harness.access.set(Faults::default());
-    harness.run(&input, Duration::from_secs(700)).await;
-    assert_eq!(checks(&harness.zone).len(), 3);
+    harness.client.set_faults(Faults::default());
+    harness.run_for(&input, Duration::from_secs(700)).await;
+    assert_eq!(attached_check_ids(&harness.zone).len(), 3);
 }
 
 #[tokio::test(start_paused = true)]
 async fn new_leader_prunes_checks_that_its_spec_lacks() {
     let zone = Arc::new(Zone::default());
-    let (mut old, mut new) = (Stage::at(&zone, 1), Stage::at(&zone, 2));
-    old.run(&with_checks(scene("a", 1)), A_MOMENT).await;
-    assert_eq!(checks(&zone).len(), 3);
-    new.run(&scene("b", 2), A_MOMENT).await;
-    let mut calls = new.access.calls();
+    let (mut old, mut new) = (Harness::with_zone(&zone, 1), Harness::with_zone(&zone, 2));
+    old.run_for(&with_checks(publication_input("a", 1)), SYNC_TIME).await;
+    assert_eq!(attached_check_ids(&zone).len(), 3);
+    new.run_for(&publication_input("b", 2), SYNC_TIME).await;
+    let mut calls = new.client.take_calls();
     calls.retain(|call| *call != "status");
     assert_eq!(calls, ["records", "change", "records", "drop_checks"]);
-    assert_eq!(checks(&zone), [""; 0]);
-    new.run(&scene("b", 2), A_MOMENT).await;
-    assert!(!new.access.calls().contains(&"drop_checks"));
+    assert_eq!(attached_check_ids(&zone), [""; 0]);
+    new.run_for(&publication_input("b", 2), SYNC_TIME).await;
+    assert!(!new.client.take_calls().contains(&"drop_checks"));
 }
 
 #[tokio::test(start_paused = true)]
 async fn failover_primaries_wait_for_their_check_but_removals_do_not() {
-    let mut harness = Stage::new();
-    harness.access.set(Faults {
-        are_checks_refused: true,
+    let mut harness = Harness::new();
+    harness.client.set_faults(Faults {
+        are_checks_denied: true,
         ..Faults::default()
     });
-    let mut input = with_checks(scene("a", 1));
+    let mut input = with_checks(publication_input("a", 1));
     input.publication.records[0].routing = Routing::Failover {
         primary: vec![id("n1"), id("n2")],
     };
-    let round = harness.run(&input, A_MOMENT).await;
+    let round = harness.run_for(&input, SYNC_TIME).await;
     assert!(held_back(&round).contains("waiting for the primary nodes' health check"));
     assert_eq!(harness.zone.values("each.test"), [""; 0]);
     assert_eq!(
@@ -113,17 +113,17 @@ async fn failover_primaries_wait_for_their_check_but_removals_do_not() {
         0,
         "a change that would be rejected must not be sent"
     );
-    harness.access.set(Faults::default());
-    harness.run(&input, Duration::from_secs(30)).await;
+    harness.client.set_faults(Faults::default());
+    harness.run_for(&input, Duration::from_secs(30)).await;
     assert_eq!(harness.zone.values("each.test").len(), 3);
-    harness.round(&without(input, "n1")).await;
+    harness.round(&with_dead_node(input, "n1")).await;
     assert_eq!(harness.zone.values("each.test"), ["192.0.2.2", "192.0.2.3"]);
 }
 
 #[tokio::test(start_paused = true)]
 async fn private_node_is_published_without_check_and_reported() {
-    let mut harness = Stage::new();
-    let mut input = with_checks(scene("a", 1));
+    let mut harness = Harness::new();
+    let mut input = with_checks(publication_input("a", 1));
     input.publication.records[0].addresses = vec![NodeAddress::Private, NodeAddress::Public];
     for (last_octet, node) in (1..).zip(input.nodes.values_mut()) {
         node.addresses
@@ -131,9 +131,9 @@ async fn private_node_is_published_without_check_and_reported() {
     }
     let private_node = input.nodes.get_mut(&id("n2")).unwrap();
     private_node.addresses.remove(&NodeAddress::Public);
-    let round = harness.run(&input, A_MOMENT).await;
-    assert_eq!(checks(&harness.zone).len(), 2);
-    let reasons = &of(&round, "each.test").held_back;
+    let round = harness.run_for(&input, SYNC_TIME).await;
+    assert_eq!(attached_check_ids(&harness.zone).len(), 2);
+    let reasons = &status_of(&round, "each.test").held_back;
     assert!(
         reasons[0].starts_with("n2 is published without a health check"),
         "{reasons:?}"

@@ -15,24 +15,24 @@ use rand::rngs::StdRng;
 use rand::{Rng as _, RngExt as _, SeedableRng as _};
 use tokio::time::{Instant, sleep};
 
-use crate::scene::{nodes, scene};
-use crate::zone::{Access, Faults, OneZone, Zone};
+use crate::fixtures::{nodes, publication_input};
+use crate::zone::{FaultyClient, Faults, SingleZone, Zone};
 
 /// The default number of seeds. Each run has 2 to 5 leaders.
-const SEEDS: u64 = 120;
+const DEFAULT_SEEDS: u64 = 120;
 
-const FAULTS: Duration = Duration::from_secs(400);
+const FAULT_DURATION: Duration = Duration::from_secs(400);
 
 /// The time allowed for convergence after the faults stop, which covers the longest backoff, the longest stall and a
 /// read.
-const SETTLED: Duration = Duration::from_secs(200);
+const CONVERGENCE_TIME: Duration = Duration::from_secs(200);
 
 #[derive(Default)]
-struct Sum {
+struct RunStats {
     leaders: u64,
     writes: usize,
     rounds: usize,
-    stopped: usize,
+    rival_rounds: usize,
 }
 
 #[test]
@@ -40,19 +40,19 @@ fn superseded_leader_never_overwrites_its_successor() {
     let env_number = |name| std::env::var(name).ok()?.parse::<u64>().ok();
     let seeds = match env_number("SEED") {
         Some(seed) => seed..seed + 1,
-        None => 0..env_number("SEEDS").unwrap_or(SEEDS),
+        None => 0..env_number("SEEDS").unwrap_or(DEFAULT_SEEDS),
     };
-    let mut total = Sum::default();
+    let mut total = RunStats::default();
     for seed in seeds {
         let zone = Arc::new(Zone::default());
-        let stats = simulated(seed, &zone);
-        assert_eq!(zone.wrongs(), [""; 0], "seed {seed}");
+        let stats = simulate(seed, &zone);
+        assert_eq!(zone.violations(), [""; 0], "seed {seed}");
         let expected = ["192.0.2.1", "192.0.2.2"];
-        let published = match gives_up(seed) {
+        let published = match omits_name(seed) {
             true => vec!["www.test"],
             false => vec!["www.test", "each.test"],
         };
-        if gives_up(seed) {
+        if omits_name(seed) {
             assert_eq!(zone.values("each.test"), [""; 0], "seed {seed}");
             assert_eq!(zone.owner("each.test"), None, "seed {seed}");
         }
@@ -63,21 +63,21 @@ fn superseded_leader_never_overwrites_its_successor() {
         }
         total.writes += stats.writes;
         total.rounds += stats.rounds;
-        total.stopped += stats.stopped;
+        total.rival_rounds += stats.rival_rounds;
     }
     println!(
         "{} rounds, {} names written, {} rounds met a rival",
-        total.rounds, total.writes, total.stopped
+        total.rounds, total.writes, total.rival_rounds
     );
-    assert!(total.stopped > 0, "no round met a rival, so the fence was not tested");
+    assert!(total.rival_rounds > 0, "no round met a rival, so the fence was not tested");
 }
 
 #[test]
 fn invariant_checks_detect_provider_without_exact_deletes() {
     let failing_seeds = (0..40).filter(|seed| {
         let zone = Arc::new(Zone::lax());
-        simulated(*seed, &zone);
-        !zone.wrongs().is_empty()
+        simulate(*seed, &zone);
+        !zone.violations().is_empty()
     });
     let failing_seeds = failing_seeds.count();
     println!("{failing_seeds} of 40 seeds");
@@ -85,12 +85,12 @@ fn invariant_checks_detect_provider_without_exact_deletes() {
 }
 
 /// Returns whether the last leader's spec omits a name for this seed.
-fn gives_up(seed: u64) -> bool {
+fn omits_name(seed: u64) -> bool {
     seed.is_multiple_of(3)
 }
 
 /// Runs one seed to completion on a paused clock.
-fn simulated(seed: u64, zone: &Arc<Zone>) -> Sum {
+fn simulate(seed: u64, zone: &Arc<Zone>) -> RunStats {
     let runtime = tokio::runtime::Builder::new_current_thread()
         .enable_time()
         .start_paused(true)
@@ -99,32 +99,32 @@ fn simulated(seed: u64, zone: &Arc<Zone>) -> Sum {
     runtime.block_on(run(seed, zone))
 }
 
-async fn run(seed: u64, zone: &Arc<Zone>) -> Sum {
+async fn run(seed: u64, zone: &Arc<Zone>) -> RunStats {
     let mut rng = StdRng::seed_from_u64(seed);
     let count = rng.random_range(2..=5u64);
     let started = Instant::now();
     let leaders: Vec<_> = (1..=count)
         .map(|term| {
-            let access = Access::new(zone, rng.next_u64());
+            let access = FaultyClient::new(zone, rng.next_u64());
             let leader = Leader {
                 term,
                 is_last: term == count,
-                gives_up: term == count && gives_up(seed),
+                omits_name: term == count && omits_name(seed),
                 access,
                 rng: StdRng::seed_from_u64(rng.next_u64()),
-                ends: started + FAULTS,
+                faults_end_at: started + FAULT_DURATION,
             };
             tokio::spawn(leader.lead())
         })
         .collect();
-    let mut stats = Sum {
+    let mut stats = RunStats {
         leaders: count,
-        ..Sum::default()
+        ..RunStats::default()
     };
     for leader in leaders {
         let (rounds, rival_rounds) = leader.await.unwrap();
         stats.rounds += rounds;
-        stats.stopped += rival_rounds;
+        stats.rival_rounds += rival_rounds;
     }
     stats.writes = zone.writes();
     stats
@@ -133,10 +133,10 @@ async fn run(seed: u64, zone: &Arc<Zone>) -> Sum {
 struct Leader {
     term: u64,
     is_last: bool,
-    gives_up: bool,
-    access: Arc<Access>,
+    omits_name: bool,
+    access: Arc<FaultyClient>,
     rng: StdRng,
-    ends: Instant,
+    faults_end_at: Instant,
 }
 
 impl Leader {
@@ -144,22 +144,22 @@ impl Leader {
     /// Returns the number of rounds, and the number that met a rival.
     async fn lead(mut self) -> (usize, usize) {
         let seed = self.rng.next_u64();
-        let zones = Arc::new(OneZone(self.access.clone()));
+        let zones = Arc::new(SingleZone(self.access.clone()));
         let mut publisher = Publisher::seeded(zones, Budget::new(5), seed);
-        let mut input = scene(&format!("n{}", self.term), self.term);
-        if self.gives_up {
+        let mut input = publication_input(&format!("n{}", self.term), self.term);
+        if self.omits_name {
             input.publication.records.pop();
         }
-        let start_delay = FAULTS.mul_f64(0.6 * self.rng.random_range(0.0..1.0));
+        let start_delay = FAULT_DURATION.mul_f64(0.6 * self.rng.random_range(0.0..1.0));
         sleep(start_delay).await;
         let (mut rounds, mut rival_rounds) = (0, 0);
         loop {
-            let faults_ended = Instant::now() >= self.ends;
-            if Instant::now() >= self.ends + SETTLED {
+            let faults_ended = Instant::now() >= self.faults_end_at;
+            if Instant::now() >= self.faults_end_at + CONVERGENCE_TIME {
                 return (rounds, rival_rounds);
             }
-            self.befall(faults_ended);
-            input.claimant.has_majority = match faults_ended {
+            self.inject_faults(faults_ended);
+            input.claimant.has_quorum = match faults_ended {
                 true => self.is_last,
                 false => self.rng.random_range(0..100) < 50,
             };
@@ -169,11 +169,11 @@ impl Leader {
             };
             input.nodes = nodes(&is_up);
             let round = match faults_ended || self.rng.random_range(0..100) < 90 {
-                true => publisher.round(&input).await,
+                true => publisher.run_round(&input).await,
                 // Cancel some rounds midway.
                 false => {
                     let limit = Duration::from_millis(self.rng.random_range(0..3000));
-                    let Ok(round) = tokio::time::timeout(limit, publisher.round(&input)).await
+                    let Ok(round) = tokio::time::timeout(limit, publisher.run_round(&input)).await
                     else {
                         continue;
                     };
@@ -183,16 +183,16 @@ impl Leader {
             rounds += 1;
             rival_rounds += usize::from(round.rival.is_some());
             let next_input_change = Duration::from_secs_f64(self.rng.random_range(0.2..20.0));
-            sleep(round.next.min(next_input_change)).await;
+            sleep(round.next_round_in.min(next_input_change)).await;
         }
     }
 
-    fn befall(&mut self, faults_ended: bool) {
+    fn inject_faults(&mut self, faults_ended: bool) {
         let mut percent = |max: u8| self.rng.random_range(0..=max);
         let faults = Faults {
             are_reads_down: false,
             is_down: percent(100) < 8,
-            are_checks_refused: false,
+            are_checks_denied: false,
             lost: percent(25),
             late: percent(15),
             throttled: percent(25),
@@ -200,7 +200,7 @@ impl Leader {
             delay: Duration::from_millis(u64::from(percent(200)) * 10),
             busy: Duration::from_millis(u64::from(percent(100)) * 5),
         };
-        self.access.set(match faults_ended {
+        self.access.set_faults(match faults_ended {
             true => Faults {
                 delay: Duration::from_millis(50),
                 ..Faults::default()

@@ -7,5 +7,5 @@ mod faults;
 mod read_back;
 mod removals;
 mod rounds;
-mod scene;
+mod fixtures;
 mod zone;

@@ -5,13 +5,13 @@ use std::time::Duration;
 
 use async_trait::async_trait;
 use hafleet_dns::provider::{Change, ChangeId, ChangeStatus};
-use hafleet_dns::{Budget, Provider, ProviderError, Publisher, RecordSet, RecordType, Zones};
+use hafleet_dns::{Budget, Provider, ProviderError, Publisher, RecordSet, RecordType, ZoneLookup};
 use hafleet_model::spec::DnsProvider;
 use tokio::time::advance;
 
-use crate::rounds::{Stage, held_back, of, without};
-use crate::scene::{name, scene};
-use crate::zone::{Access, Faults, Zone};
+use crate::rounds::{Harness, held_back, status_of, with_dead_node};
+use crate::fixtures::{published_name, publication_input};
+use crate::zone::{FaultyClient, Faults, Zone};
 
 const MINUTE: Duration = Duration::from_secs(60);
 
@@ -21,50 +21,50 @@ fn address_record(name: &str, address: &str) -> RecordSet {
 
 #[tokio::test(start_paused = true)]
 async fn status_shows_the_last_read_and_not_the_last_write() {
-    let mut harness = Stage::new();
-    let input = scene("a", 1);
+    let mut harness = Harness::new();
+    let input = publication_input("a", 1);
     harness.round(&input).await;
-    harness.access.set(Faults {
+    harness.client.set_faults(Faults {
         are_reads_down: true,
         ..Faults::default()
     });
-    let round = harness.round(&without(input, "n3")).await;
+    let round = harness.round(&with_dead_node(input, "n3")).await;
     assert_eq!(harness.zone.values("www.test").len(), 2);
-    let status = of(&round, "www.test");
+    let status = status_of(&round, "www.test");
     assert!(status.read_at.is_some() && !status.is_in_sync());
 }
 
 #[tokio::test(start_paused = true)]
 async fn names_are_reread_every_five_seconds_while_a_member_is_unreachable() {
-    let mut harness = Stage::new();
-    let input = without(scene("a", 1), "n3");
-    harness.run(&input, MINUTE).await;
-    harness.access.calls();
-    harness.run(&input, MINUTE).await;
-    let calls = harness.access.calls();
+    let mut harness = Harness::new();
+    let input = with_dead_node(publication_input("a", 1), "n3");
+    harness.run_for(&input, MINUTE).await;
+    harness.client.take_calls();
+    harness.run_for(&input, MINUTE).await;
+    let calls = harness.client.take_calls();
     let reads = calls.iter().filter(|call| **call == "records").count();
     assert!((11..=14).contains(&reads), "{calls:?}");
 
     harness.zone.put(address_record("www.test", "198.51.100.1"));
-    harness.run(&input, Duration::from_secs(6)).await;
+    harness.run_for(&input, Duration::from_secs(6)).await;
     assert_eq!(harness.zone.values("www.test"), ["192.0.2.1", "192.0.2.2"]);
 }
 
 #[tokio::test(start_paused = true)]
 async fn large_zone_is_reread_by_name_within_half_the_budget() {
-    let mut harness = Stage::new();
+    let mut harness = Harness::new();
     for number in 0..3_000 {
         harness.zone.put(address_record(
             &format!("host{number}.test"),
             "198.51.100.1",
         ));
     }
-    let mut input = without(scene("a", 1), "n3");
+    let mut input = with_dead_node(publication_input("a", 1), "n3");
     input.publication.requests_per_second = 1;
-    harness.run(&input, MINUTE).await;
-    harness.access.calls();
-    let round = harness.run(&input, MINUTE).await;
-    let calls = harness.access.calls();
+    harness.run_for(&input, MINUTE).await;
+    harness.client.take_calls();
+    let round = harness.run_for(&input, MINUTE).await;
+    let calls = harness.client.take_calls();
     // Three names take seven requests, which is half the budget of 14 seconds.
     let reads = calls.iter().filter(|call| **call == "records_at").count();
     assert!((3..=5).contains(&reads), "{calls:?}");
@@ -78,7 +78,7 @@ async fn large_zone_is_reread_by_name_within_half_the_budget() {
 
 #[tokio::test(start_paused = true)]
 async fn name_below_a_delegation_is_reported() {
-    let mut harness = Stage::new();
+    let mut harness = Harness::new();
     for cut in ["test", "eu.test"] {
         let servers = ["ns.example.net.".to_owned()];
         harness.zone.put(RecordSet::simple(
@@ -88,13 +88,13 @@ async fn name_below_a_delegation_is_reported() {
             servers,
         ));
     }
-    let mut input = scene("a", 1);
+    let mut input = publication_input("a", 1);
     input.publication.records = ["www.eu.test", "eu.test", "www.neu.test", "test"]
-        .map(name)
+        .map(published_name)
         .into();
     let round = harness.round(&input).await;
     let is_reported = |name| {
-        of(&round, name)
+        status_of(&round, name)
             .held_back
             .iter()
             .any(|reason| reason.contains("delegates eu.test"))
@@ -106,17 +106,17 @@ async fn name_below_a_delegation_is_reported() {
 #[tokio::test(start_paused = true)]
 async fn leader_without_quorum_creates_no_name_while_another_leader_renews() {
     let zone = Arc::new(Zone::default());
-    let (mut successor, mut isolated) = (Stage::at(&zone, 1), Stage::at(&zone, 2));
-    let mut outdated = scene("b", 3);
-    outdated.claimant.has_majority = false;
-    outdated.publication.records.push(name("removed.test"));
+    let (mut successor, mut isolated) = (Harness::with_zone(&zone, 1), Harness::with_zone(&zone, 2));
+    let mut outdated = publication_input("b", 3);
+    outdated.claimant.has_quorum = false;
+    outdated.publication.records.push(published_name("removed.test"));
     for _ in 0..12 {
-        successor.round(&scene("a", 2)).await;
+        successor.round(&publication_input("a", 2)).await;
         isolated.round(&outdated).await;
         assert_eq!(zone.owner("removed.test"), None);
         advance(MINUTE / 3).await;
     }
-    let round = isolated.run(&outdated, MINUTE * 2).await;
+    let round = isolated.run_for(&outdated, MINUTE * 2).await;
     assert_eq!(held_back(&round), "");
     assert!(zone.owner("removed.test").is_some());
 }
@@ -125,23 +125,23 @@ async fn leader_without_quorum_creates_no_name_while_another_leader_renews() {
 #[derive(Clone)]
 struct HostedZone {
     id: String,
-    current: Arc<Mutex<(String, Arc<Access>)>>,
+    current: Arc<Mutex<(String, Arc<FaultyClient>)>>,
 }
 
 impl HostedZone {
-    fn access(&self) -> Result<Arc<Access>, ProviderError> {
+    fn client(&self) -> Result<Arc<FaultyClient>, ProviderError> {
         let (id, client) = self.current.lock().unwrap().clone();
         (id == self.id)
             .then_some(client)
-            .ok_or(ProviderError::Zone {
+            .ok_or(ProviderError::InvalidZone {
                 what: self.id.clone(),
-                why: "NoSuchHostedZone".into(),
+                reason: "NoSuchHostedZone".into(),
             })
     }
 }
 
 #[async_trait]
-impl Zones for HostedZone {
+impl ZoneLookup for HostedZone {
     async fn open(&self, _: &DnsProvider, _: &str) -> Result<Arc<dyn Provider>, ProviderError> {
         let id = self.current.lock().unwrap().0.clone();
         Ok(Arc::new(Self { id, ..self.clone() }))
@@ -155,11 +155,11 @@ impl Provider for HostedZone {
     }
 
     async fn records(&self) -> Result<Vec<RecordSet>, ProviderError> {
-        self.access()?.records().await
+        self.client()?.records().await
     }
 
     async fn change(&self, batch: &[Change]) -> Result<ChangeId, ProviderError> {
-        self.access()?.change(batch).await
+        self.client()?.change(batch).await
     }
 
     async fn status(&self, _: &ChangeId) -> Result<ChangeStatus, ProviderError> {
@@ -177,7 +177,7 @@ impl Provider for HostedZone {
 
 #[tokio::test(start_paused = true)]
 async fn recreated_zone_is_looked_up_again() {
-    let create = |id: &str, zone| (id.to_owned(), Access::new(zone, 1));
+    let create = |id: &str, zone| (id.to_owned(), FaultyClient::new(zone, 1));
     let (old, new) = (Arc::new(Zone::default()), Arc::new(Zone::default()));
     let current = Arc::new(Mutex::new(create("Z1", &old)));
     let zones = HostedZone {
@@ -185,13 +185,13 @@ async fn recreated_zone_is_looked_up_again() {
         current: Arc::clone(&current),
     };
     let mut publisher = Publisher::seeded(Arc::new(zones), Budget::new(100), 1);
-    let input = scene("a", 1);
-    let mut round = publisher.round(&input).await;
+    let input = publication_input("a", 1);
+    let mut round = publisher.run_round(&input).await;
     *current.lock().unwrap() = create("Z2", &new);
     for _ in 0..5 {
-        advance(round.next).await;
-        round = publisher.round(&input).await;
+        advance(round.next_round_in).await;
+        round = publisher.run_round(&input).await;
     }
     assert_eq!(new.values("www.test").len(), 3);
-    assert!(round.troubles.is_empty() && round.names.iter().all(|name| name.zone == "Z2"));
+    assert!(round.zone_errors.is_empty() && round.names.iter().all(|name| name.zone == "Z2"));
 }

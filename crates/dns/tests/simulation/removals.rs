@@ -5,19 +5,19 @@ use std::time::Duration;
 use hafleet_dns::{PublicationInput, RecordSet, RecordType};
 use hafleet_model::spec::{NodeAddress, Routing};
 
-use crate::rounds::{Stage, held_back, of, without};
-use crate::scene::{id, name, node, nodes, publication, scene};
-use crate::zone::BAD;
+use crate::rounds::{Harness, held_back, status_of, with_dead_node};
+use crate::fixtures::{id, published_name, node, nodes, publication, publication_input};
+use crate::zone::REJECTED_ADDRESS;
 
 /// Returns an input with 120 nodes and only the name `each.test`.
-fn many() -> PublicationInput {
-    let mut input = scene("a", 1);
+fn large_fleet() -> PublicationInput {
+    let mut input = publication_input("a", 1);
     input.nodes = nodes(&[true; 120]);
     input.publication.records = vec![publication().records.remove(1)];
     input
 }
 
-fn dead(mut input: PublicationInput, last_octet: u8) -> PublicationInput {
+fn with_failed_node(mut input: PublicationInput, last_octet: u8) -> PublicationInput {
     input
         .nodes
         .insert(id(&format!("n{last_octet}")), node(last_octet, false));
@@ -26,26 +26,26 @@ fn dead(mut input: PublicationInput, last_octet: u8) -> PublicationInput {
 
 /// Fails the node `last_octet` in the round that applies `input`, and asserts that the round removes it within
 /// `max_calls` calls.
-async fn assert_leaves(harness: &mut Stage, input: PublicationInput, last_octet: u8, max_calls: usize) {
-    let is_published = |harness: &Stage| {
+async fn assert_node_removed(harness: &mut Harness, input: PublicationInput, last_octet: u8, max_calls: usize) {
+    let is_published = |harness: &Harness| {
         let values = harness.zone.values("each.test");
         values.contains(&format!("192.0.2.{last_octet}"))
     };
     assert!(is_published(harness));
-    harness.access.calls();
-    harness.round(&dead(input, last_octet)).await;
+    harness.client.take_calls();
+    harness.round(&with_failed_node(input, last_octet)).await;
     assert!(!is_published(harness), "the node is still published after a round");
-    let mut calls = harness.access.calls();
+    let mut calls = harness.client.take_calls();
     // The verification read does not delay the removal, so it does not count.
     calls.pop_if(|call| *call == "records");
     assert!(calls.len() <= max_calls, "{calls:?}");
-    assert_eq!(harness.zone.wrongs(), [""; 0]);
+    assert_eq!(harness.zone.violations(), [""; 0]);
 }
 
 #[tokio::test(start_paused = true)]
 async fn routing_changes_in_one_batch() {
-    let mut harness = Stage::new();
-    let mut input = many();
+    let mut harness = Harness::new();
+    let mut input = large_fleet();
     input.nodes = nodes(&[true; 90]);
     let routings = [
         Routing::Weighted,
@@ -59,8 +59,8 @@ async fn routing_changes_in_one_batch() {
         assert_eq!(harness.zone.values("each.test").len(), 90);
         assert!(
             harness
-                .access
-                .calls()
+                .client
+                .take_calls()
                 .iter()
                 .filter(|call| **call == "change")
                 .count()
@@ -69,20 +69,20 @@ async fn routing_changes_in_one_batch() {
     }
     let mut multivalue = input.clone();
     multivalue.publication.records[0].routing = Routing::Multivalue;
-    assert_leaves(&mut harness, multivalue, 7, 1).await;
+    assert_node_removed(&mut harness, multivalue, 7, 1).await;
 }
 
 #[tokio::test(start_paused = true)]
 async fn nodes_beyond_capacity_are_excluded_and_reported() {
-    let mut harness = Stage::new();
-    let mut input = many();
+    let mut harness = Harness::new();
+    let mut input = large_fleet();
     let round = harness.round(&input).await;
     assert_eq!(harness.zone.values("each.test").len(), 100);
     let messages = held_back(&round);
     assert!(messages.contains("at most 100 nodes"), "{messages}");
     assert!(messages.contains("12 more are not published"), "{messages}");
     // An excluded node takes the failed node's slot.
-    assert_leaves(&mut harness, input.clone(), 7, 1).await;
+    assert_node_removed(&mut harness, input.clone(), 7, 1).await;
     assert_eq!(harness.zone.values("each.test").len(), 100);
 
     input.publication.records[0].routing = Routing::Simple;
@@ -100,26 +100,26 @@ async fn nodes_beyond_capacity_are_excluded_and_reported() {
     let round = harness.round(&input).await;
     assert_eq!(harness.zone.values("each.test").len(), 400);
     assert!(held_back(&round).contains("at most 400 addresses"));
-    assert_leaves(&mut harness, input, 8, 1).await;
+    assert_node_removed(&mut harness, input, 8, 1).await;
 }
 
 #[tokio::test(start_paused = true)]
 async fn removal_is_sent_separately_after_a_rejection() {
-    let mut harness = Stage::new();
-    let input = many();
+    let mut harness = Harness::new();
+    let input = large_fleet();
     harness.round(&input).await;
     // One node gets an address that the provider rejects, in the same round in which another node fails.
     let mut invalid_input = input.clone();
-    let public = BAD.parse().unwrap();
+    let public = REJECTED_ADDRESS.parse().unwrap();
     let changed_node = invalid_input.nodes.get_mut(&id("n1")).unwrap();
     changed_node.addresses.insert(NodeAddress::Public, public);
-    assert_leaves(&mut harness, invalid_input.clone(), 7, 4).await;
+    assert_node_removed(&mut harness, invalid_input.clone(), 7, 4).await;
     assert_eq!(harness.zone.values("each.test").len(), 98);
 
     // The next removal takes one batch, and the other changes are tried after it.
-    let next = dead(dead(invalid_input, 7), 8);
+    let next = with_failed_node(with_failed_node(invalid_input, 7), 8);
     let round = harness.round(&next).await;
-    let calls = harness.access.calls();
+    let calls = harness.client.take_calls();
     assert_eq!(calls[0], "change");
     assert!(
         !harness
@@ -128,54 +128,54 @@ async fn removal_is_sent_separately_after_a_rejection() {
             .contains(&"192.0.2.8".to_owned())
     );
     assert!(
-        of(&round, "each.test")
+        status_of(&round, "each.test")
             .held_back
             .iter()
             .any(|why| why.contains("rejected the change"))
     );
-    harness.run(&next, Duration::from_secs(250)).await;
-    let calls = harness.access.calls();
+    harness.run_for(&next, Duration::from_secs(250)).await;
+    let calls = harness.client.take_calls();
     let changes = calls.iter().filter(|call| **call == "change").count();
     assert!(changes <= 7, "{changes} within 250 s, six of them renewals");
 }
 
 #[tokio::test(start_paused = true)]
 async fn removals_precede_isolation_of_the_rejected_name() {
-    let mut harness = Stage::new();
-    let mut input = scene("a", 1);
+    let mut harness = Harness::new();
+    let mut input = publication_input("a", 1);
     input.publication.records = (0..16)
-        .map(|number| name(&format!("w{number:02}.test")))
+        .map(|number| published_name(&format!("w{number:02}.test")))
         .collect();
     harness.round(&input).await;
     // One name uses addresses that the provider rejects.
     input.publication.records[5].addresses = vec![NodeAddress::Private];
     for node in input.nodes.values_mut() {
         node.addresses
-            .insert(NodeAddress::Private, BAD.parse().unwrap());
+            .insert(NodeAddress::Private, REJECTED_ADDRESS.parse().unwrap());
     }
-    let mut n3_dead = without(input, "n3");
+    let mut n3_dead = with_dead_node(input, "n3");
     let address = "192.0.2.3".parse().unwrap();
     let node = n3_dead.nodes.get_mut(&id("n3")).unwrap();
     node.addresses = [(NodeAddress::Public, address)].into();
-    harness.access.calls();
+    harness.client.take_calls();
     harness.round(&n3_dead).await;
     for number in 0..16 {
         let values = harness.zone.values(&format!("w{number:02}.test"));
         assert_eq!(values, ["192.0.2.1", "192.0.2.2"], "w{number:02}");
     }
-    let calls = harness.access.calls();
+    let calls = harness.client.take_calls();
     assert!(calls.len() <= 6, "{calls:?}");
 }
 
 #[tokio::test(start_paused = true)]
 async fn denied_name_does_not_block_other_names() {
-    let mut harness = Stage::new();
-    let input = scene("a", 1);
+    let mut harness = Harness::new();
+    let input = publication_input("a", 1);
     harness.round(&input).await;
     harness.zone.deny("shop.test");
     let mut without_alias = input.clone();
     without_alias.publication.records[0].aliases.clear();
-    let round = harness.round(&without(without_alias, "n2")).await;
+    let round = harness.round(&with_dead_node(without_alias, "n2")).await;
     for name in ["www.test", "each.test"] {
         assert_eq!(
             harness.zone.values(name),
@@ -183,30 +183,30 @@ async fn denied_name_does_not_block_other_names() {
             "{name}"
         );
     }
-    assert!(round.troubles.is_empty());
+    assert!(round.zone_errors.is_empty());
     assert!(held_back(&round).contains("AccessDenied: shop.test"));
     for name in ["www.test", "each.test"] {
         harness.zone.deny(name);
     }
-    let round = harness.round(&without(input, "n1")).await;
-    assert_eq!(round.troubles.len(), 1, "denial of all writes must be reported as a zone error");
+    let round = harness.round(&with_dead_node(input, "n1")).await;
+    assert_eq!(round.zone_errors.len(), 1, "denial of all writes must be reported as a zone error");
 }
 
 #[tokio::test(start_paused = true)]
 async fn dead_node_is_removed_despite_foreign_sets() {
-    let mut harness = Stage::new();
-    let input = scene("a", 1);
+    let mut harness = Harness::new();
+    let input = publication_input("a", 1);
     harness.round(&input).await;
-    harness.put_stranger();
-    harness.run(&input, Duration::from_secs(60)).await;
-    harness.round(&without(input, "n3")).await;
+    harness.put_foreign_set();
+    harness.run_for(&input, Duration::from_secs(60)).await;
+    harness.round(&with_dead_node(input, "n3")).await;
     let remaining = ["192.0.2.1", "192.0.2.2", "198.51.100.1"];
     assert_eq!(harness.zone.values("each.test"), remaining);
 }
 
 #[tokio::test(start_paused = true)]
 async fn cname_conflict_blocks_only_that_name() {
-    let mut harness = Stage::new();
+    let mut harness = Harness::new();
     let mail = RecordType::Other("MX".into());
     harness.zone.put(RecordSet::simple(
         "shop.test",
@@ -214,24 +214,24 @@ async fn cname_conflict_blocks_only_that_name() {
         30,
         ["10 mx.test".to_owned()],
     ));
-    let round = harness.round(&scene("a", 1)).await;
-    let reason = &of(&round, "shop.test").held_back[0];
+    let round = harness.round(&publication_input("a", 1)).await;
+    let reason = &status_of(&round, "shop.test").held_back[0];
     assert!(
         reason.contains("shop.test cannot be a CNAME") && reason.contains("shop.test MX"),
         "{reason}"
     );
     assert_eq!(harness.zone.values("www.test").len(), 3);
-    assert_eq!(harness.access.calls(), ["records", "change", "records"]);
+    assert_eq!(harness.client.take_calls(), ["records", "change", "records"]);
 }
 
 #[tokio::test(start_paused = true)]
 async fn repeated_drift_is_reported() {
-    let mut harness = Stage::new();
-    let input = scene("a", 1);
+    let mut harness = Harness::new();
+    let input = publication_input("a", 1);
     harness.round(&input).await;
     let foreign = || RecordSet::simple("www.test", RecordType::A, 30, ["198.51.100.1".to_owned()]);
     for times in 0..4 {
-        let round = harness.run(&input, Duration::from_secs(60)).await;
+        let round = harness.run_for(&input, Duration::from_secs(60)).await;
         let messages = held_back(&round);
         assert_eq!(
             messages.contains("repeatedly modified externally"),

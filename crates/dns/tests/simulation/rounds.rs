@@ -3,69 +3,69 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use hafleet_dns::plan::Refusal;
-use hafleet_dns::publisher::{NameStatus, OperateError, Round};
+use hafleet_dns::plan::PlanError;
+use hafleet_dns::publisher::{NameStatus, OperationError, RoundReport};
 use hafleet_dns::{Budget, PublicationInput, Publisher, RecordSet, RecordType};
 use hafleet_model::Term;
 use hafleet_model::spec::{Drift, Publication, PublishedName};
 use tokio::time::{Instant, advance};
 
-use crate::scene::{id, name, nodes, publication, scene};
-use crate::zone::{Access, BAD, Faults, OneZone, Zone};
+use crate::fixtures::{id, published_name, nodes, publication, publication_input};
+use crate::zone::{FaultyClient, REJECTED_ADDRESS, Faults, SingleZone, Zone};
 
-pub(crate) struct Stage {
+pub(crate) struct Harness {
     pub(crate) zone: Arc<Zone>,
-    pub(crate) access: Arc<Access>,
+    pub(crate) client: Arc<FaultyClient>,
     publisher: Publisher,
 }
 
-impl Stage {
+impl Harness {
     pub(crate) fn new() -> Self {
-        Self::at(&Arc::new(Zone::default()), 1)
+        Self::with_zone(&Arc::new(Zone::default()), 1)
     }
 
-    pub(crate) fn at(zone: &Arc<Zone>, seed: u64) -> Self {
-        let client = Access::new(zone, seed);
-        let zones = Arc::new(OneZone(client.clone()));
+    pub(crate) fn with_zone(zone: &Arc<Zone>, seed: u64) -> Self {
+        let client = FaultyClient::new(zone, seed);
+        let zones = Arc::new(SingleZone(client.clone()));
         Self {
             zone: zone.clone(),
             publisher: Publisher::seeded(zones, Budget::new(100), seed),
-            access: client,
+            client,
         }
     }
 
-    pub(crate) async fn round(&mut self, input: &PublicationInput) -> Round {
-        self.publisher.round(input).await
+    pub(crate) async fn round(&mut self, input: &PublicationInput) -> RoundReport {
+        self.publisher.run_round(input).await
     }
 
     /// Adds a foreign record set at `each.test`.
-    pub(crate) fn put_stranger(&self) {
+    pub(crate) fn put_foreign_set(&self) {
         let set = RecordSet::simple("each.test", RecordType::A, 30, ["198.51.100.1".to_owned()]);
         self.zone.put(RecordSet {
             key: set.key.with_identifier("theirs"),
-            policy: hafleet_dns::record::Policy::Multivalue,
+            policy: hafleet_dns::record::RoutingPolicy::Multivalue,
             ..set
         });
     }
 
     /// Runs rounds as they become due for `duration`, and returns the last report.
-    pub(crate) async fn run(&mut self, input: &PublicationInput, duration: Duration) -> Round {
+    pub(crate) async fn run_for(&mut self, input: &PublicationInput, duration: Duration) -> RoundReport {
         let deadline = Instant::now() + duration;
         loop {
             let round = self.round(input).await;
-            if Instant::now() + round.next > deadline {
+            if Instant::now() + round.next_round_in > deadline {
                 return round;
             }
-            advance(round.next).await;
+            advance(round.next_round_in).await;
         }
     }
 }
 
-pub(crate) fn of<'a>(round: &'a Round, name: &str) -> &'a NameStatus {
+pub(crate) fn status_of<'a>(round: &'a RoundReport, name: &str) -> &'a NameStatus {
     round.names.iter().find(|status| status.name == name).unwrap()
 }
 
-pub(crate) fn held_back(round: &Round) -> String {
+pub(crate) fn held_back(round: &RoundReport) -> String {
     let reasons: Vec<_> = round
         .names
         .iter()
@@ -74,47 +74,47 @@ pub(crate) fn held_back(round: &Round) -> String {
     reasons.join("; ")
 }
 
-pub(crate) fn without(mut input: PublicationInput, node_id: &str) -> PublicationInput {
-    input.nodes.insert(id(node_id), crate::scene::node(9, false));
+pub(crate) fn with_dead_node(mut input: PublicationInput, node_id: &str) -> PublicationInput {
+    input.nodes.insert(id(node_id), crate::fixtures::node(9, false));
     input
 }
 
 #[tokio::test(start_paused = true)]
 async fn all_names_are_published_in_one_write() {
-    let mut harness = Stage::new();
-    let input = scene("a", 1);
+    let mut harness = Harness::new();
+    let input = publication_input("a", 1);
     let round = harness.round(&input).await;
-    assert_eq!(harness.access.calls(), ["records", "change", "records"]);
+    assert_eq!(harness.client.take_calls(), ["records", "change", "records"]);
     let all = ["192.0.2.1", "192.0.2.2", "192.0.2.3"];
     assert_eq!(harness.zone.values("www.test"), all);
     assert_eq!(harness.zone.values("shop.test"), ["www.test"]);
     assert_eq!(harness.zone.values("each.test"), all);
     assert_eq!(held_back(&round), "");
-    assert_eq!(of(&round, "www.test").nodes.len(), 3);
+    assert_eq!(status_of(&round, "www.test").nodes.len(), 3);
     harness.round(&input).await;
-    assert_eq!(harness.access.calls(), [""; 0]);
+    assert_eq!(harness.client.take_calls(), [""; 0]);
 
     // A node failure takes one write, with no read before it.
-    harness.round(&without(input.clone(), "n3")).await;
-    assert_eq!(harness.access.calls(), ["change", "records"]);
+    harness.round(&with_dead_node(input.clone(), "n3")).await;
+    assert_eq!(harness.client.take_calls(), ["change", "records"]);
     assert_eq!(harness.zone.values("each.test"), ["192.0.2.1", "192.0.2.2"]);
     advance(Duration::from_secs(2)).await;
-    let round = harness.round(&without(input, "n3")).await;
+    let round = harness.round(&with_dead_node(input, "n3")).await;
     // `shop.test` still awaits the first change, and the other names await the second.
-    assert_eq!(harness.access.calls(), ["status", "status"]);
-    let change = of(&round, "www.test").last_change.unwrap();
+    assert_eq!(harness.client.take_calls(), ["status", "status"]);
+    let change = status_of(&round, "www.test").last_change.unwrap();
     assert!(change.in_sync_at.is_some());
 }
 
 #[tokio::test(start_paused = true)]
 async fn idle_hour_renews_leases_with_under_200_calls() {
-    let mut harness = Stage::new();
-    let input = scene("a", 1);
-    harness.run(&input, Duration::from_secs(120)).await;
-    harness.access.calls();
+    let mut harness = Harness::new();
+    let input = publication_input("a", 1);
+    harness.run_for(&input, Duration::from_secs(120)).await;
+    harness.client.take_calls();
     let writes = harness.zone.writes();
-    harness.run(&input, Duration::from_secs(3600)).await;
-    let calls = harness.access.calls();
+    harness.run_for(&input, Duration::from_secs(3600)).await;
+    let calls = harness.client.take_calls();
     let count = |call| calls.iter().filter(|logged| **logged == call).count();
     println!(
         "idle hour: {} calls, including {} reads",
@@ -128,41 +128,41 @@ async fn idle_hour_renews_leases_with_under_200_calls() {
 
 #[tokio::test(start_paused = true)]
 async fn lost_response_is_resolved_by_reading() {
-    let mut harness = Stage::new();
-    let input = scene("a", 1);
-    harness.access.set(Faults {
+    let mut harness = Harness::new();
+    let input = publication_input("a", 1);
+    harness.client.set_faults(Faults {
         lost: 100,
         ..Faults::default()
     });
     let round = harness.round(&input).await;
-    assert_eq!(harness.access.calls(), ["records", "change", "records"]);
+    assert_eq!(harness.client.take_calls(), ["records", "change", "records"]);
     assert_eq!((held_back(&round).as_str(), round.rival), ("", None));
     harness.round(&input).await;
-    assert_eq!(harness.access.calls(), [""; 0]);
-    let sequence = |harness: &Stage| harness.zone.owner("www.test").unwrap().sequence;
+    assert_eq!(harness.client.take_calls(), [""; 0]);
+    let sequence = |harness: &Harness| harness.zone.owner("www.test").unwrap().sequence;
     assert_eq!(sequence(&harness), 1);
-    harness.round(&without(input, "n1")).await;
+    harness.round(&with_dead_node(input, "n1")).await;
     assert_eq!(sequence(&harness), 2);
 }
 
 #[tokio::test(start_paused = true)]
 async fn rejected_record_does_not_block_other_names() {
-    let mut harness = Stage::new();
-    let mut input = scene("a", 1);
+    let mut harness = Harness::new();
+    let mut input = publication_input("a", 1);
     input.publication.records = (0..9)
-        .map(|number| name(&format!("w{number}.test")))
+        .map(|number| published_name(&format!("w{number}.test")))
         .collect();
     harness.round(&input).await;
     // Only one name publishes private addresses, one of which is rejected.
     input.publication.records[4].addresses = vec![hafleet_model::spec::NodeAddress::Private];
     for (id, node) in &mut input.nodes {
         let private = hafleet_model::spec::NodeAddress::Private;
-        let address = if id.as_str() == "n2" { BAD } else { "10.0.0.1" };
+        let address = if id.as_str() == "n2" { REJECTED_ADDRESS } else { "10.0.0.1" };
         node.addresses.insert(private, address.parse().unwrap());
         let public = hafleet_model::spec::NodeAddress::Public;
         node.addresses.insert(public, "192.0.2.77".parse().unwrap());
     }
-    harness.access.calls();
+    harness.client.take_calls();
     let round = harness.round(&input).await;
     for number in 0..9 {
         let expected = match number {
@@ -171,12 +171,12 @@ async fn rejected_record_does_not_block_other_names() {
         };
         assert_eq!(harness.zone.values(&format!("w{number}.test")), expected);
     }
-    assert!(of(&round, "w4.test").held_back[0].contains("w4.test A has an invalid value"));
-    let calls = harness.access.calls();
+    assert!(status_of(&round, "w4.test").held_back[0].contains("w4.test A has an invalid value"));
+    let calls = harness.client.take_calls();
     assert!(calls.len() <= 13, "{calls:?}");
     // The rejected records are not retried yet, but the name's lease is renewed with the others.
-    harness.run(&input, Duration::from_secs(100)).await;
-    let mut calls = harness.access.calls();
+    harness.run_for(&input, Duration::from_secs(100)).await;
+    let mut calls = harness.client.take_calls();
     calls.retain(|call| *call != "status");
     assert!(calls.len() <= 4, "{calls:?}");
     assert_eq!(harness.zone.owner("w4.test").unwrap().sequence, 3);
@@ -184,54 +184,54 @@ async fn rejected_record_does_not_block_other_names() {
 
 #[tokio::test(start_paused = true)]
 async fn throttling_backs_off_and_coalesces_changes() {
-    let mut harness = Stage::new();
-    let input = scene("a", 1);
-    harness.access.set(Faults {
+    let mut harness = Harness::new();
+    let input = publication_input("a", 1);
+    harness.client.set_faults(Faults {
         throttled: 100,
         ..Faults::default()
     });
     let round = harness.round(&input).await;
     assert!(held_back(&round).contains("is throttled"));
-    assert!(round.next > Duration::ZERO && round.next <= Duration::from_secs(1));
-    harness.round(&without(input.clone(), "n1")).await;
-    harness.round(&without(input.clone(), "n2")).await;
-    assert_eq!(harness.access.calls(), ["records"]);
-    harness.access.set(Faults::default());
-    advance(round.next).await;
-    harness.round(&without(input, "n2")).await;
-    assert_eq!(harness.access.calls(), ["records", "change", "records"]);
+    assert!(round.next_round_in > Duration::ZERO && round.next_round_in <= Duration::from_secs(1));
+    harness.round(&with_dead_node(input.clone(), "n1")).await;
+    harness.round(&with_dead_node(input.clone(), "n2")).await;
+    assert_eq!(harness.client.take_calls(), ["records"]);
+    harness.client.set_faults(Faults::default());
+    advance(round.next_round_in).await;
+    harness.round(&with_dead_node(input, "n2")).await;
+    assert_eq!(harness.client.take_calls(), ["records", "change", "records"]);
     assert_eq!(harness.zone.values("www.test"), ["192.0.2.1", "192.0.2.3"]);
 }
 
 #[tokio::test(start_paused = true)]
 async fn superseded_leader_is_fenced_and_reports_its_rival() {
     let zone = Arc::new(Zone::default());
-    let (mut old, mut new) = (Stage::at(&zone, 1), Stage::at(&zone, 2));
-    old.round(&scene("a", 1)).await;
-    new.round(&without(scene("b", 2), "n1")).await;
-    let round = old.round(&without(scene("a", 1), "n2")).await;
-    assert_eq!(old.access.calls()[3..], ["change", "records"]);
+    let (mut old, mut new) = (Harness::with_zone(&zone, 1), Harness::with_zone(&zone, 2));
+    old.round(&publication_input("a", 1)).await;
+    new.round(&with_dead_node(publication_input("b", 2), "n1")).await;
+    let round = old.round(&with_dead_node(publication_input("a", 1), "n2")).await;
+    assert_eq!(old.client.take_calls()[3..], ["change", "records"]);
     let rival = round.rival.clone().unwrap();
     assert_eq!((rival.term, rival.leader), (Term(2), id("b")));
     assert!(held_back(&round).contains("b publishes in term 2"));
     assert_eq!(zone.values("www.test"), ["192.0.2.2", "192.0.2.3"]);
-    let round = old.round(&scene("c", 2)).await;
+    let round = old.round(&publication_input("c", 2)).await;
     assert!(held_back(&round).contains("same term"));
     assert_eq!(round.rival.unwrap().term, Term(2));
-    assert_eq!(zone.wrongs(), [""; 0]);
+    assert_eq!(zone.violations(), [""; 0]);
 }
 
 #[tokio::test(start_paused = true)]
 async fn superseded_leader_does_not_recreate_a_released_name() {
     let zone = Arc::new(Zone::default());
-    let (mut old, mut new) = (Stage::at(&zone, 1), Stage::at(&zone, 2));
-    old.round(&scene("a", 1)).await;
-    let mut fewer_names = scene("b", 2);
+    let (mut old, mut new) = (Harness::with_zone(&zone, 1), Harness::with_zone(&zone, 2));
+    old.round(&publication_input("a", 1)).await;
+    let mut fewer_names = publication_input("b", 2);
     fewer_names.publication.records.pop();
     new.round(&fewer_names).await;
     assert_eq!(zone.values("each.test"), [""; 0]);
     for _ in 0..3 {
-        let round = old.round(&without(scene("a", 1), "n2")).await;
+        let round = old.round(&with_dead_node(publication_input("a", 1), "n2")).await;
         assert_eq!(round.rival.unwrap().term, Term(2));
         advance(Duration::from_secs(60)).await;
     }
@@ -242,13 +242,13 @@ async fn superseded_leader_does_not_recreate_a_released_name() {
 #[tokio::test(start_paused = true)]
 async fn leader_without_quorum_waits_for_lease_expiry() {
     let zone = Arc::new(Zone::default());
-    let (mut old, mut new) = (Stage::at(&zone, 1), Stage::at(&zone, 2));
-    let mut minority = scene("b", 2);
-    minority.claimant.has_majority = false;
-    old.round(&scene("a", 1)).await;
+    let (mut old, mut new) = (Harness::with_zone(&zone, 1), Harness::with_zone(&zone, 2));
+    let mut minority = publication_input("b", 2);
+    minority.claimant.has_quorum = false;
+    old.round(&publication_input("a", 1)).await;
     // Each renewal by the old leader restarts the wait.
     for _ in 0..12 {
-        old.round(&scene("a", 1)).await;
+        old.round(&publication_input("a", 1)).await;
         let round = new.round(&minority).await;
         assert!(held_back(&round).contains("no quorum"));
         advance(Duration::from_secs(20)).await;
@@ -256,7 +256,7 @@ async fn leader_without_quorum_waits_for_lease_expiry() {
     let stopped_at = Instant::now();
     while zone.owner("www.test").unwrap().term == Term(1) {
         let round = new.round(&minority).await;
-        advance(round.next).await;
+        advance(round.next_round_in).await;
     }
     let waited = stopped_at.elapsed().as_secs();
     assert!((40..=80).contains(&waited), "{waited}");
@@ -264,8 +264,8 @@ async fn leader_without_quorum_waits_for_lease_expiry() {
 
 #[tokio::test(start_paused = true)]
 async fn names_removed_from_the_spec_are_released() {
-    let mut harness = Stage::new();
-    let mut input = scene("a", 1);
+    let mut harness = Harness::new();
+    let mut input = publication_input("a", 1);
     harness.round(&input).await;
     input.publication.records.remove(0);
     let plan = harness.publisher.plan(&input).await.unwrap();
@@ -285,44 +285,44 @@ async fn names_removed_from_the_spec_are_released() {
 
 #[tokio::test(start_paused = true)]
 async fn zone_name_and_id_refer_to_the_same_zone() {
-    let mut harness = Stage::new();
-    let mut input = scene("a", 1);
+    let mut harness = Harness::new();
+    let mut input = publication_input("a", 1);
     input.publication.records = vec![
-        name("a.test"),
+        published_name("a.test"),
         PublishedName {
             zone: "Z1".into(),
-            ..name("b.test")
+            ..published_name("b.test")
         },
     ];
-    harness.run(&input, Duration::from_secs(200)).await;
+    harness.run_for(&input, Duration::from_secs(200)).await;
     assert_eq!(harness.zone.values("a.test").len(), 3);
     assert_eq!(harness.zone.values("b.test").len(), 3);
-    assert!(harness.access.calls().len() < 16);
+    assert!(harness.client.take_calls().len() < 16);
 }
 
 #[tokio::test(start_paused = true)]
 async fn drift_is_repaired_or_reported_within_a_minute() {
     for (drift, is_repaired) in [(Drift::Repair, true), (Drift::Report, false)] {
-        let mut harness = Stage::new();
-        let mut input = scene("a", 1);
+        let mut harness = Harness::new();
+        let mut input = publication_input("a", 1);
         input.publication.drift = drift;
         harness.round(&input).await;
         let edited = RecordSet::simple("www.test", RecordType::A, 30, ["198.51.100.1".to_owned()]);
         harness.zone.put(edited);
-        let round = harness.run(&input, Duration::from_secs(60)).await;
+        let round = harness.run_for(&input, Duration::from_secs(60)).await;
         let is_in_sync = harness.zone.values("www.test").len() == 3;
         assert_eq!(is_in_sync, is_repaired);
         assert_eq!(held_back(&round).contains("modified externally"), !is_repaired);
         // A node failure changes the desired records, so they are written under either policy.
-        harness.round(&without(input.clone(), "n1")).await;
+        harness.round(&with_dead_node(input.clone(), "n1")).await;
         assert_eq!(harness.zone.values("www.test"), ["192.0.2.2", "192.0.2.3"]);
     }
 }
 
 #[tokio::test(start_paused = true)]
 async fn foreign_records_require_explicit_adoption() {
-    let mut harness = Stage::new();
-    let input = scene("a", 1);
+    let mut harness = Harness::new();
+    let input = publication_input("a", 1);
     let foreign = RecordSet::simple("www.test", RecordType::A, 30, ["198.51.100.1".to_owned()]);
     harness.zone.put(foreign);
     let round = harness.round(&input).await;
@@ -332,34 +332,34 @@ async fn foreign_records_require_explicit_adoption() {
     harness.round(&input).await;
     assert_eq!(harness.zone.values("www.test").len(), 3);
     let missing = harness.publisher.adopt(&input, "x.test").await.unwrap_err();
-    assert!(matches!(missing, OperateError::NoSuchName { .. }));
+    assert!(matches!(missing, OperationError::NoSuchName { .. }));
 
     // Another fleet can neither take over nor adopt the name.
-    let mut other = Stage::at(&harness.zone, 2);
+    let mut other = Harness::with_zone(&harness.zone, 2);
     let mut other_input = input.clone();
     other_input.claimant.fleet = hafleet_model::FleetName::new("other").unwrap();
     let round = other.round(&other_input).await;
     assert!(held_back(&round).contains("belongs to another fleet (shop)"));
     let error = other.publisher.adopt(&other_input, "www.test").await;
-    assert!(matches!(error, Err(OperateError::NotOurs { .. })));
+    assert!(matches!(error, Err(OperationError::NotOwner { .. })));
     let txt = RecordSet::simple("_hafleet.b.test", RecordType::Txt, 5, ["\"x\"".to_owned()]);
     harness.zone.put(txt);
-    other_input.publication.records = vec![name("b.test")];
+    other_input.publication.records = vec![published_name("b.test")];
     let error = other.publisher.adopt(&other_input, "b.test").await;
     assert!(matches!(
         error,
-        Err(OperateError::Refused(Refusal::Unreadable { .. }))
+        Err(OperationError::Conflict(PlanError::InvalidOwnership { .. }))
     ));
 }
 
 #[tokio::test(start_paused = true)]
 async fn released_names_stay_deleted_until_adopted() {
-    let mut harness = Stage::new();
-    let input = scene("a", 1);
+    let mut harness = Harness::new();
+    let input = publication_input("a", 1);
     harness.round(&input).await;
     let released = harness.publisher.release(&input, &[]).await.unwrap();
     assert_eq!(released, ["each.test", "shop.test", "www.test"]);
-    harness.run(&input, Duration::from_secs(120)).await;
+    harness.run_for(&input, Duration::from_secs(120)).await;
     assert!(harness.zone.records().is_empty());
     harness.publisher.adopt(&input, "www.test").await.unwrap();
     harness.round(&input).await;
@@ -368,8 +368,8 @@ async fn released_names_stay_deleted_until_adopted() {
 
 #[tokio::test(start_paused = true)]
 async fn name_is_never_emptied() {
-    let mut harness = Stage::new();
-    let mut input = scene("a", 1);
+    let mut harness = Harness::new();
+    let mut input = publication_input("a", 1);
     harness.round(&input).await;
     input.nodes = nodes(&[false, false, false]);
     let round = harness.round(&input).await;
@@ -378,58 +378,58 @@ async fn name_is_never_emptied() {
     let round = harness.round(&input).await;
     assert!(held_back(&round).contains("keeping the current records"));
     assert_eq!(harness.zone.values("www.test").len(), 3);
-    assert_eq!(harness.zone.wrongs(), [""; 0]);
+    assert_eq!(harness.zone.violations(), [""; 0]);
 }
 
 #[tokio::test(start_paused = true)]
 async fn cancelled_round_forces_a_read() {
-    let mut harness = Stage::new();
-    let input = scene("a", 1);
+    let mut harness = Harness::new();
+    let input = publication_input("a", 1);
     harness.round(&input).await;
-    harness.access.set(Faults {
+    harness.client.set_faults(Faults {
         stalls: 100,
         ..Faults::default()
     });
     let short_timeout = Duration::from_millis(1);
-    let n1_dead = without(input, "n1");
+    let n1_dead = with_dead_node(input, "n1");
     let round = tokio::time::timeout(short_timeout, harness.round(&n1_dead)).await;
     assert!(round.is_err());
-    harness.access.set(Faults::default());
-    harness.access.calls();
+    harness.client.set_faults(Faults::default());
+    harness.client.take_calls();
     harness.round(&n1_dead).await;
-    assert_eq!(harness.access.calls(), ["records", "change", "records"]);
+    assert_eq!(harness.client.take_calls(), ["records", "change", "records"]);
 }
 
 #[tokio::test(start_paused = true)]
 async fn many_names_use_as_few_batches_as_possible() {
-    let mut harness = Stage::new();
-    let mut input = scene("a", 1);
+    let mut harness = Harness::new();
+    let mut input = publication_input("a", 1);
     input.nodes = nodes(&[true; 50]);
     input.publication = Publication {
         records: (0..20)
-            .map(|number| name(&format!("w{number}.test")))
+            .map(|number| published_name(&format!("w{number}.test")))
             .collect(),
         ..publication()
     };
     harness.round(&input).await;
     // 20 names with 50 addresses and an ownership record each exceed the limit of 1,000 records per batch.
     assert_eq!(
-        harness.access.calls(),
+        harness.client.take_calls(),
         ["records", "change", "change", "records"]
     );
     let started = std::time::Instant::now();
     harness.publisher.plan(&input).await.unwrap();
     println!("a plan of 20 names and 50 nodes: {:?}", started.elapsed());
-    assert_eq!(harness.access.calls(), ["records"]);
+    assert_eq!(harness.client.take_calls(), ["records"]);
 }
 
 #[tokio::test(start_paused = true)]
 async fn lease_is_renewed_despite_foreign_sets() {
-    let mut harness = Stage::new();
-    let input = scene("a", 1);
+    let mut harness = Harness::new();
+    let input = publication_input("a", 1);
     harness.round(&input).await;
-    harness.put_stranger();
-    let round = harness.run(&input, Duration::from_secs(300)).await;
+    harness.put_foreign_set();
+    let round = harness.run_for(&input, Duration::from_secs(300)).await;
     assert!(held_back(&round).contains("does not own (each.test A theirs)"));
     assert!(harness.zone.owner("each.test").unwrap().sequence > 6);
     assert!(
@@ -438,5 +438,5 @@ async fn lease_is_renewed_despite_foreign_sets() {
             .values("each.test")
             .contains(&"198.51.100.1".to_owned())
     );
-    assert!(harness.access.calls().len() < 40);
+    assert!(harness.client.take_calls().len() < 40);
 }

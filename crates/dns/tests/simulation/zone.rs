@@ -6,10 +6,10 @@ use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::Duration;
 
 use async_trait::async_trait;
-use hafleet_dns::checks::{Kept, WantedCheck};
-use hafleet_dns::provider::{Change, ChangeId, ChangeStatus, Excerpt};
-use hafleet_dns::record::{Policy, RecordKey};
-use hafleet_dns::{Ownership, Provider, ProviderError, RecordData, RecordSet, RecordType, Zones};
+use hafleet_dns::checks::{CheckSyncResult, DesiredCheck};
+use hafleet_dns::provider::{Change, ChangeId, ChangeStatus, ZoneExcerpt};
+use hafleet_dns::record::{RoutingPolicy, RecordKey};
+use hafleet_dns::{Ownership, Provider, ProviderError, RecordData, RecordSet, RecordType, ZoneLookup};
 use hafleet_model::spec::DnsProvider;
 use hafleet_model::{FleetName, Term};
 use rand::rngs::StdRng;
@@ -17,10 +17,10 @@ use rand::{RngExt as _, SeedableRng as _};
 use tokio::time::{Instant, sleep};
 
 /// An address that the zone rejects.
-pub(crate) const BAD: &str = "203.0.113.66";
+pub(crate) const REJECTED_ADDRESS: &str = "203.0.113.66";
 
 /// The maximum number of sets per name and type, and of addresses per set (Amazon Route 53 Developer Guide, "Quotas").
-const MOST: (usize, usize) = (100, 400);
+const QUOTAS: (usize, usize) = (100, 400);
 
 /// A zone shared by all simulated leaders.
 #[derive(Default)]
@@ -35,7 +35,7 @@ struct State {
     owners: BTreeSet<String>,
     terms: BTreeMap<String, Term>,
     writes: Vec<String>,
-    wrongs: Vec<String>,
+    violations: Vec<String>,
     is_lax: bool,
     /// Names for which all writes are denied.
     denied: BTreeSet<String>,
@@ -77,7 +77,7 @@ impl Zone {
     pub(crate) fn owner(&self, name: &str) -> Option<Ownership> {
         let key = RecordKey::new(&Ownership::record_name(name), RecordType::Txt);
         let state = self.state();
-        Ownership::read(state.records.get(&key)?).ok()
+        Ownership::from_record(state.records.get(&key)?).ok()
     }
 
     /// Writes a set directly, as an external program would.
@@ -86,8 +86,8 @@ impl Zone {
     }
 
     /// Returns the invariant violations so far.
-    pub(crate) fn wrongs(&self) -> Vec<String> {
-        self.state().wrongs.clone()
+    pub(crate) fn violations(&self) -> Vec<String> {
+        self.state().violations.clone()
     }
 
     /// Returns the number of ownership records written so far.
@@ -101,21 +101,21 @@ impl Zone {
 }
 
 impl State {
-    fn take(&mut self, batch: &[Change], busy: Duration) -> Result<(), ProviderError> {
+    fn submit(&mut self, batch: &[Change], busy: Duration) -> Result<(), ProviderError> {
         let now = Instant::now();
         if self.busy_until.is_some_and(|until| now < until) {
             return Err(throttled("PriorRequestNotComplete"));
         }
         let mut names = batch.iter().map(|change| &change.record().key.name);
         if let Some(name) = names.find(|name| self.denied.contains(*name)) {
-            return Err(ProviderError::Refused {
+            return Err(ProviderError::Denied {
                 what: "zone".into(),
-                why: format!("AccessDenied: {name}"),
+                reason: format!("AccessDenied: {name}"),
             });
         }
         self.apply(batch).map_err(|reason| ProviderError::Rejected {
             what: "zone".into(),
-            why: reason,
+            reason,
         })?;
         self.busy_until = Some(now + busy);
         Ok(())
@@ -125,7 +125,7 @@ impl State {
         let mut updated = self.records.clone();
         for change in batch {
             let set = change.record();
-            if matches!(&set.data, RecordData::Values { values, .. } if values.contains(BAD)) {
+            if matches!(&set.data, RecordData::Values { values, .. } if values.contains(REJECTED_ADDRESS)) {
                 return Err(format!("{} has an invalid value", set.key));
             }
             match change {
@@ -146,17 +146,17 @@ impl State {
         if !self.is_lax {
             batch
                 .iter()
-                .try_for_each(|change| fits(change.record(), &updated))?;
+                .try_for_each(|change| validate_set(change.record(), &updated))?;
         }
         let before = std::mem::replace(&mut self.records, updated);
-        self.witness(&before, batch);
+        self.check_invariants(&before, batch);
         Ok(())
     }
 
-    fn witness(&mut self, before: &BTreeMap<RecordKey, RecordSet>, batch: &[Change]) {
+    fn check_invariants(&mut self, before: &BTreeMap<RecordKey, RecordSet>, batch: &[Change]) {
         for change in batch {
             let set = change.record();
-            let Ok(ownership) = Ownership::read(set) else {
+            let Ok(ownership) = Ownership::from_record(set) else {
                 continue;
             };
             let name = set.key.name.trim_start_matches("_hafleet.").to_owned();
@@ -164,11 +164,11 @@ impl State {
                 continue;
             }
             if !self.owners.insert(ownership.to_string()) {
-                self.wrongs.push(format!("{name}: duplicate ownership {ownership}"));
+                self.violations.push(format!("{name}: duplicate ownership {ownership}"));
             }
             let highest = self.terms.entry(name.clone()).or_default();
             if ownership.term < *highest {
-                self.wrongs
+                self.violations
                     .push(format!("{name}: {ownership} after term {}", highest.0));
             }
             *highest = ownership.term.max(*highest);
@@ -177,7 +177,7 @@ impl State {
                 keys.any(|key| key.name == name)
             };
             if has_records(before) && !has_records(&self.records) {
-                self.wrongs.push(format!("{name}: emptied by {ownership}"));
+                self.violations.push(format!("{name}: emptied by {ownership}"));
             }
             self.writes.push(format!("{name} {ownership}"));
         }
@@ -185,7 +185,7 @@ impl State {
 }
 
 /// Validates a changed set against the other records in the zone.
-fn fits(changed: &RecordSet, updated: &BTreeMap<RecordKey, RecordSet>) -> Result<(), String> {
+fn validate_set(changed: &RecordSet, updated: &BTreeMap<RecordKey, RecordSet>) -> Result<(), String> {
     let key = &changed.key;
     let Some(set) = updated.get(key) else {
         return Ok(());
@@ -197,24 +197,24 @@ fn fits(changed: &RecordSet, updated: &BTreeMap<RecordKey, RecordSet>) -> Result
     let same_type = same_name
         .iter()
         .filter(|other| other.key.record_type == key.record_type);
-    if same_type.clone().count() > MOST.0 {
-        return Err(format!("{key}: more than {} sets", MOST.0));
+    if same_type.clone().count() > QUOTAS.0 {
+        return Err(format!("{key}: more than {} sets", QUOTAS.0));
     }
     if same_type
         .clone()
-        .any(|other| !other.policy.goes_with(&set.policy))
+        .any(|other| !other.policy.is_compatible_with(&set.policy))
     {
         return Err(format!("{key} conflicts with another routing policy"));
     }
     if key.record_type == RecordType::Cname && same_name.len() > 1 {
         return Err(format!("{key} conflicts with other records"));
     }
-    if set.policy == Policy::Primary && set.health_check.is_none() {
+    if set.policy == RoutingPolicy::Primary && set.health_check.is_none() {
         return Err(format!("{key} has no health check"));
     }
     match &set.data {
-        RecordData::Values { values, .. } if values.len() > MOST.1 => {
-            Err(format!("{key} has more than {} values", MOST.1))
+        RecordData::Values { values, .. } if values.len() > QUOTAS.1 => {
+            Err(format!("{key} has more than {} values", QUOTAS.1))
         }
         RecordData::Alias { target, .. } if !updated.keys().any(|key| key.name == *target) => {
             Err(format!("{key} has no alias target"))
@@ -241,20 +241,20 @@ pub(crate) struct Faults {
     /// The maximum latency in each direction.
     pub(crate) delay: Duration,
     /// Whether requests to sync health checks are denied.
-    pub(crate) are_checks_refused: bool,
+    pub(crate) are_checks_denied: bool,
     /// The time after a change during which the zone throttles further changes.
     pub(crate) busy: Duration,
 }
 
 /// One leader's client for the zone, which injects faults and logs calls.
-pub(crate) struct Access {
+pub(crate) struct FaultyClient {
     zone: Arc<Zone>,
     faults: Mutex<Faults>,
     rng: Mutex<StdRng>,
     calls: Mutex<Vec<&'static str>>,
 }
 
-impl Access {
+impl FaultyClient {
     pub(crate) fn new(zone: &Arc<Zone>, seed: u64) -> Arc<Self> {
         Arc::new(Self {
             zone: zone.clone(),
@@ -264,12 +264,12 @@ impl Access {
         })
     }
 
-    pub(crate) fn set(&self, faults: Faults) {
+    pub(crate) fn set_faults(&self, faults: Faults) {
         *self.faults.lock().unwrap() = faults;
     }
 
     /// Returns and clears the call log.
-    pub(crate) fn calls(&self) -> Vec<&'static str> {
+    pub(crate) fn take_calls(&self) -> Vec<&'static str> {
         std::mem::take(&mut self.calls.lock().unwrap())
     }
 
@@ -281,63 +281,63 @@ impl Access {
         self.rng.lock().unwrap().random_range(0..100) < percent
     }
 
-    fn up_to(&self, max: Duration) -> Duration {
+    fn random_duration(&self, max: Duration) -> Duration {
         max.mul_f64(self.rng.lock().unwrap().random_range(0.0..1.0))
     }
 
-    async fn way(&self) -> Result<(), ProviderError> {
+    async fn simulate_network(&self) -> Result<(), ProviderError> {
         let max = self.faults().delay;
         if !max.is_zero() {
-            sleep(self.up_to(max)).await;
+            sleep(self.random_duration(max)).await;
         }
         match self.faults().is_down {
-            true => Err(unknown("provider is down")),
+            true => Err(unreachable_error("provider is down")),
             false => Ok(()),
         }
     }
 }
 
-fn unknown(reason: &str) -> ProviderError {
-    ProviderError::Unknown {
+fn unreachable_error(reason: &str) -> ProviderError {
+    ProviderError::Unreachable {
         what: "zone".into(),
-        why: reason.into(),
+        reason: reason.into(),
     }
 }
 
 fn throttled(reason: &str) -> ProviderError {
     ProviderError::Throttled {
         what: "zone".into(),
-        why: reason.into(),
+        reason: reason.into(),
     }
 }
 
 #[async_trait]
-impl Provider for Access {
+impl Provider for FaultyClient {
     fn zone(&self) -> &str {
         "Z1"
     }
 
     async fn records(&self) -> Result<Vec<RecordSet>, ProviderError> {
         self.calls.lock().unwrap().push("records");
-        self.way().await?;
+        self.simulate_network().await?;
         if self.happens(self.faults().throttled) {
             return Err(throttled("rate exceeded"));
         }
         if self.faults().are_reads_down {
-            return Err(unknown("reads are down"));
+            return Err(unreachable_error("reads are down"));
         }
         let records = self.zone.records();
-        self.way().await?;
+        self.simulate_network().await?;
         Ok(records)
     }
 
-    async fn records_at(&self, names: &BTreeSet<String>) -> Result<Excerpt, ProviderError> {
+    async fn records_at(&self, names: &BTreeSet<String>) -> Result<ZoneExcerpt, ProviderError> {
         self.calls.lock().unwrap().push("records_at");
         let mut sets = self.zone.records();
         sets.retain(|set| names.contains(&set.key.name));
-        Ok(Excerpt {
+        Ok(ZoneExcerpt {
             sets,
-            is_whole: false,
+            is_complete: false,
         })
     }
 
@@ -345,55 +345,55 @@ impl Provider for Access {
         self.calls.lock().unwrap().push("change");
         let faults = self.faults();
         if self.happens(faults.stalls) {
-            sleep(self.up_to(Duration::from_secs(90))).await;
+            sleep(self.random_duration(Duration::from_secs(90))).await;
         }
-        self.way().await?;
+        self.simulate_network().await?;
         if self.happens(faults.throttled) {
             return Err(throttled("rate exceeded"));
         }
         if self.happens(faults.late) {
             let (zone, batch) = (self.zone.clone(), batch.to_vec());
-            let late = self.up_to(Duration::from_secs(40));
+            let late = self.random_duration(Duration::from_secs(40));
             tokio::spawn(async move {
                 sleep(late).await;
                 let _ = zone.state().apply(&batch);
             });
-            return Err(unknown("no response; the change is applied later"));
+            return Err(unreachable_error("no response; the change is applied later"));
         }
-        self.zone.state().take(batch, faults.busy)?;
+        self.zone.state().submit(batch, faults.busy)?;
         if self.happens(faults.lost) {
-            return Err(unknown("no response"));
+            return Err(unreachable_error("no response"));
         }
-        self.way().await?;
+        self.simulate_network().await?;
         Ok(ChangeId(format!("C{}", self.zone.writes())))
     }
 
     async fn status(&self, _: &ChangeId) -> Result<ChangeStatus, ProviderError> {
         self.calls.lock().unwrap().push("status");
-        self.way().await?;
+        self.simulate_network().await?;
         Ok(ChangeStatus::InSync)
     }
 
-    async fn keep_checks(
+    async fn sync_checks(
         &self,
         _: &FleetName,
-        desired: &[WantedCheck],
-    ) -> Result<Kept, ProviderError> {
+        desired: &[DesiredCheck],
+    ) -> Result<CheckSyncResult, ProviderError> {
         self.calls.lock().unwrap().push("keep_checks");
-        if self.faults().are_checks_refused {
-            return Err(ProviderError::Refused {
+        if self.faults().are_checks_denied {
+            return Err(ProviderError::Denied {
                 what: "checks".into(),
-                why: "AccessDenied".into(),
+                reason: "AccessDenied".into(),
             });
         }
-        let id = |check: &WantedCheck| (check.key.clone(), format!("id of {}", check.key));
-        Ok(Kept {
+        let id = |check: &DesiredCheck| (check.key.clone(), format!("id of {}", check.key));
+        Ok(CheckSyncResult {
             ids: desired.iter().map(id).collect(),
-            ..Kept::default()
+            ..CheckSyncResult::default()
         })
     }
 
-    async fn drop_checks(&self, _: &FleetName, _: &BTreeSet<String>) -> Result<(), ProviderError> {
+    async fn prune_checks(&self, _: &FleetName, _: &BTreeSet<String>) -> Result<(), ProviderError> {
         self.calls.lock().unwrap().push("drop_checks");
         Ok(())
     }
@@ -408,10 +408,10 @@ impl Provider for Access {
 }
 
 /// Resolves every zone name to the same client.
-pub(crate) struct OneZone(pub(crate) Arc<Access>);
+pub(crate) struct SingleZone(pub(crate) Arc<FaultyClient>);
 
 #[async_trait]
-impl Zones for OneZone {
+impl ZoneLookup for SingleZone {
     async fn open(&self, _: &DnsProvider, _: &str) -> Result<Arc<dyn Provider>, ProviderError> {
         Ok(self.0.clone())
     }

@@ -4,12 +4,12 @@ use hafleet_aws::{ElasticIp, PrivateAddress};
 
 use super::*;
 
-async fn look(ec2: &Arc<dyn AskEc2>, id: &str) -> ElasticIp {
+async fn describe(ec2: &Arc<dyn Ec2Api>, id: &str) -> ElasticIp {
     let result = ec2.elastic_ips(None, &[id.to_owned()].into()).await;
     result.unwrap().remove(0)
 }
 
-async fn places(ec2: &Arc<dyn AskEc2>, instance: &str) -> Vec<PrivateAddress> {
+async fn private_addresses(ec2: &Arc<dyn Ec2Api>, instance: &str) -> Vec<PrivateAddress> {
     let instances = [instance.to_owned()].into();
     ec2.private_addresses(Some(REGION), &instances)
         .await
@@ -18,9 +18,9 @@ async fn places(ec2: &Arc<dyn AskEc2>, instance: &str) -> Vec<PrivateAddress> {
 
 #[tokio::test]
 async fn stale_client_cannot_steal_reassociated_address() {
-    let cloud = Cloud::start();
-    let group = cloud.add_group("web");
-    let nodes = [(); 3].map(|()| cloud.add(&group, &[]));
+    let cloud = MockAws::start();
+    let group = cloud.add_security_group("web");
+    let nodes = [(); 3].map(|()| cloud.launch_instance(&group, &[]));
     for node in &nodes {
         cloud.add_private_addresses(node, 1);
     }
@@ -30,61 +30,61 @@ async fn stale_client_cannot_steal_reassociated_address() {
     let existing = ec2.elastic_ips(None, &ids).await.unwrap();
     assert_eq!(existing.len(), 1, "the unknown ID is omitted");
 
-    let unassociated = look(&ec2, &id).await;
+    let unassociated = describe(&ec2, &id).await;
     assert_eq!(unassociated.association, None);
-    let first = places(&ec2, &nodes[0]).await;
+    let first = private_addresses(&ec2, &nodes[0]).await;
     let [primary, secondary] = &first[..] else {
         panic!("{first:?}")
     };
     assert!(primary.is_primary && primary.public.is_some(), "{primary:?}");
     assert!(!secondary.is_primary && secondary.public.is_none(), "{secondary:?}");
     let association = ec2.associate(&unassociated, secondary).await.unwrap();
-    let associated = look(&ec2, &id).await;
+    let associated = describe(&ec2, &id).await;
     assert_eq!(associated.association, association);
     assert_eq!(association.unwrap().instance.as_ref(), Some(&nodes[0]));
     let public = |addresses: Vec<PrivateAddress>| addresses.last().and_then(|address| address.public);
-    assert_eq!(public(places(&ec2, &nodes[0]).await), Some(associated.address));
-    assert_eq!(first[0], places(&ec2, &nodes[0]).await[0], "the primary address is unchanged");
+    assert_eq!(public(private_addresses(&ec2, &nodes[0]).await), Some(associated.address));
+    assert_eq!(first[0], private_addresses(&ec2, &nodes[0]).await[0], "the primary address is unchanged");
 
     // One leader moves the address while another leader, which read the same state, is paused.
-    let (second, third) = (places(&ec2, &nodes[1]).await, places(&ec2, &nodes[2]).await);
-    ec2.may_move(&associated, &second[1]).await.unwrap();
+    let (second, third) = (private_addresses(&ec2, &nodes[1]).await, private_addresses(&ec2, &nodes[2]).await);
+    ec2.dry_run_move(&associated, &second[1]).await.unwrap();
     assert_eq!(
-        cloud.holder(&id).as_ref(),
+        cloud.associated_instance(&id).as_ref(),
         Some(&nodes[0]),
         "a dry run changes nothing"
     );
-    ec2.release(&associated).await.unwrap();
-    assert_eq!(cloud.holder(&id), None);
+    ec2.disassociate(&associated).await.unwrap();
+    assert_eq!(cloud.associated_instance(&id), None);
     assert!(ec2.associate(&associated, &second[1]).await.unwrap().is_some());
-    ec2.release(&associated).await.unwrap();
+    ec2.disassociate(&associated).await.unwrap();
     assert_eq!(ec2.associate(&associated, &third[1]).await, Ok(None));
-    assert_eq!(cloud.holder(&id).as_ref(), Some(&nodes[1]));
+    assert_eq!(cloud.associated_instance(&id).as_ref(), Some(&nodes[1]));
 }
 
 #[tokio::test]
 async fn denial_names_permission_and_moves_are_not_retried() {
-    let cloud = Cloud::start();
-    let node = cloud.add(&cloud.add_group("web"), &[]);
+    let cloud = MockAws::start();
+    let node = cloud.launch_instance(&cloud.add_security_group("web"), &[]);
     let id = cloud.add_elastic_ip();
     let ec2 = connect(Ec2Settings {
         attempts: Some(3),
         ..settings(&cloud)
     });
-    let target = places(&ec2, &node).await.remove(0);
-    let unassociated = look(&ec2, &id).await;
+    let target = private_addresses(&ec2, &node).await.remove(0);
+    let unassociated = describe(&ec2, &id).await;
     assert!(ec2.associate(&unassociated, &target).await.unwrap().is_some());
-    let associated = look(&ec2, &id).await;
-    cloud.gate().set(Fault::ReleaseDenied);
-    for result in [ec2.may_move(&associated, &target).await, ec2.release(&associated).await] {
+    let associated = describe(&ec2, &id).await;
+    cloud.proxy().set_fault(AwsFault::DisassociateDenied);
+    for result in [ec2.dry_run_move(&associated, &target).await, ec2.disassociate(&associated).await] {
         let error = result.unwrap_err();
-        assert!(matches!(error, SourceError::Refused { .. }), "{error:?}");
+        assert!(matches!(error, SourceError::Denied { .. }), "{error:?}");
         let fragment = "the permission ec2:DisassociateAddress is missing";
         assert!(error.to_string().contains(fragment), "{error}");
     }
-    cloud.gate().set(Fault::Throttled);
-    let before = cloud.gate().count("DisassociateAddress");
-    let error = ec2.release(&associated).await.unwrap_err();
+    cloud.proxy().set_fault(AwsFault::Throttled);
+    let before = cloud.proxy().call_count("DisassociateAddress");
+    let error = ec2.disassociate(&associated).await.unwrap_err();
     assert!(matches!(error, SourceError::Throttled { .. }), "{error:?}");
-    assert_eq!(cloud.gate().count("DisassociateAddress"), before + 1);
+    assert_eq!(cloud.proxy().call_count("DisassociateAddress"), before + 1);
 }

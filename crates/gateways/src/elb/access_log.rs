@@ -11,7 +11,7 @@ use std::os::unix::fs::FileExt as _;
 use std::path::PathBuf;
 use std::sync::Arc;
 
-use hafleet_haproxy::{Inspector, Logged};
+use hafleet_haproxy::{Inspector, LogEvent};
 use hafleet_kit::file;
 use hafleet_model::spec::load_balancer::AccessLog;
 use hafleet_model::spec::{LoadBalancer, LoadedSpec};
@@ -21,14 +21,14 @@ use tokio::sync::mpsc;
 use tokio_util::sync::CancellationToken;
 
 /// Maximum number of records per write.
-const BATCH: usize = 1000;
+const MAX_BATCH_LEN: usize = 1000;
 /// The placeholder AWS account ID that appears in file names.
 const ACCOUNT: &str = "000000000000";
 
 /// HAProxy's log record for one request or TCP connection. Timers are in milliseconds, or -1 if the phase was not
 /// reached.
 #[derive(Debug, Clone, PartialEq, Eq, Deserialize)]
-struct Served {
+struct LogRecord {
     backend: String,
     /// Unix time in seconds.
     at: i64,
@@ -42,12 +42,12 @@ struct Served {
     cipher: String,
     tls: String,
     #[serde(flatten)]
-    request: Option<Request>,
+    request: Option<HttpFields>,
 }
 
 /// The fields that only HTTP requests have.
 #[derive(Debug, Clone, PartialEq, Eq, Deserialize)]
-struct Request {
+struct HttpFields {
     request: i64,
     response: i64,
     status: i64,
@@ -58,9 +58,9 @@ struct Request {
     agent: String,
 }
 
-impl Served {
+impl LogRecord {
     /// Parses a log line. Returns `None` for other HAProxy messages, such as startup notices.
-    fn read(line: &str) -> Option<Self> {
+    fn parse(line: &str) -> Option<Self> {
         serde_json::from_str(line).ok()
     }
 
@@ -72,7 +72,7 @@ impl Served {
 
     /// Formats the record as an ELB log entry. `time` is the request time without fractional seconds
     /// (`2026-12-21T09:53:00`).
-    fn entry(&self, time: &str, balancer: &LoadBalancer, port: u16) -> String {
+    fn to_entry(&self, time: &str, balancer: &LoadBalancer, port: u16) -> String {
         let has_server = self.connect >= 0;
         let server = if has_server { &self.server } else { "-" };
         let seconds = |parts: &[i64]| match has_server && parts.iter().all(|part| *part >= 0) {
@@ -100,11 +100,11 @@ impl Served {
                     format!(
                         "{} {scheme}://{}:{port}{} {}",
                         http.method,
-                        quoted(host),
-                        quoted(&http.uri),
+                        escape_field(host),
+                        escape_field(&http.uri),
                         http.version
                     ),
-                    quoted(&http.agent),
+                    escape_field(&http.agent),
                 )
             }
             None => (
@@ -133,7 +133,7 @@ impl Served {
 }
 
 /// Escapes `text` for use in a double-quoted field.
-fn quoted(text: &str) -> String {
+fn escape_field(text: &str) -> String {
     let escaped = text.chars().flat_map(|c| match c {
         '"' | '\\' => vec!['\\', c],
         _ if c.is_control() => c.escape_default().collect(),
@@ -146,7 +146,7 @@ fn quoted(text: &str) -> String {
 #[derive(Debug, Clone)]
 pub struct AccessLogs {
     /// The file that stores HAProxy's timestamp of the last line written, so that a restarted agent resumes there.
-    pub mark: PathBuf,
+    pub checkpoint_file: PathBuf,
     /// The root directory, which has one subdirectory per bucket.
     pub directory: PathBuf,
     /// The fleet name, which replaces the AWS region in paths.
@@ -165,8 +165,8 @@ impl AccessLogs {
         latest_spec: impl Fn() -> Option<Arc<LoadedSpec>>,
         stop: CancellationToken,
     ) {
-        let (sender, receiver) = mpsc::channel(BATCH);
-        let checkpoint = fs::read_to_string(&self.mark).unwrap_or_default();
+        let (sender, receiver) = mpsc::channel(MAX_BATCH_LEN);
+        let checkpoint = fs::read_to_string(&self.checkpoint_file).unwrap_or_default();
         let work = async {
             tokio::join!(
                 inspector.follow_logs(checkpoint, sender),
@@ -181,20 +181,20 @@ impl AccessLogs {
 
     async fn write_all(
         &self,
-        mut receiver: mpsc::Receiver<Logged>,
+        mut receiver: mpsc::Receiver<LogEvent>,
         latest_spec: impl Fn() -> Option<Arc<LoadedSpec>>,
     ) {
-        let mut batch = Vec::with_capacity(BATCH);
+        let mut batch = Vec::with_capacity(MAX_BATCH_LEN);
         let mut is_failing = false;
-        while receiver.recv_many(&mut batch, BATCH).await > 0 {
-            let last = batch.last().map(|last| last.at.clone());
+        while receiver.recv_many(&mut batch, MAX_BATCH_LEN).await > 0 {
+            let last = batch.last().map(|last| last.timestamp.clone());
             let Some((spec, last)) = latest_spec().zip(last) else {
                 batch.clear();
                 continue;
             };
             let mut lines = BTreeMap::new();
-            for Logged { line, .. } in batch.drain(..) {
-                if let Some((file, line)) = self.entry(&line, &spec) {
+            for LogEvent { line, .. } in batch.drain(..) {
+                if let Some((file, line)) = self.convert(&line, &spec) {
                     let text: &mut String = lines.entry(file).or_default();
                     text.push_str(&line);
                     text.push('\n');
@@ -203,7 +203,7 @@ impl AccessLogs {
             if lines.is_empty() {
                 continue;
             }
-            let checkpoint_file = self.mark.clone();
+            let checkpoint_file = self.checkpoint_file.clone();
             #[expect(
                 clippy::disallowed_methods,
                 reason = "only one batch is in flight, so a hung disk blocks nothing else"
@@ -211,7 +211,7 @@ impl AccessLogs {
             let result = tokio::task::spawn_blocking(move || {
                 append(&lines)?;
                 // No fsync is needed: HAProxy's log buffer does not survive a reboot either.
-                file::open_or_make(&checkpoint_file, file::PRIVATE)?.write_all_at(last.as_bytes(), 0)
+                file::open_or_create(&checkpoint_file, file::PRIVATE)?.write_all_at(last.as_bytes(), 0)
             });
             let error = result.await.map_err(io::Error::other).flatten().err();
             if let Some(error) = error.as_ref().filter(|_| !is_failing) {
@@ -224,23 +224,23 @@ impl AccessLogs {
 
     /// Converts an HAProxy log line to an entry and its file path. Returns `None` unless the load balancer has access
     /// logging enabled.
-    fn entry(&self, line: &str, spec: &LoadedSpec) -> Option<(PathBuf, String)> {
-        let record = Served::read(line)?;
+    fn convert(&self, line: &str, spec: &LoadedSpec) -> Option<(PathBuf, String)> {
+        let record = LogRecord::parse(line)?;
         let (name, port) = record.balancer()?;
         let mut balancers = spec.spec.load_balancers.iter();
         let balancer = balancers.find(|balancer| balancer.name == name)?;
         let log = balancer.attributes.access_log.as_ref()?;
         let file = self
-            .file(name, log, Timestamp::now())
+            .file_path(name, log, Timestamp::now())
             .filter(|_| log.enabled)?;
         let time = Timestamp::from_second(record.at).ok()?;
         let time = time.strftime("%Y-%m-%dT%H:%M:%S").to_string();
-        Some((file, record.entry(&time, balancer, port)))
+        Some((file, record.to_entry(&time, balancer, port)))
     }
 
     /// Returns the log file for the interval that contains `now`. The file is named after the end of the interval.
-    fn file(&self, balancer: &str, log: &AccessLog, now: Timestamp) -> Option<PathBuf> {
-        let interval = log.seconds();
+    fn file_path(&self, balancer: &str, log: &AccessLog, now: Timestamp) -> Option<PathBuf> {
+        let interval = log.interval_secs();
         let end = (now.as_second() / interval + 1) * interval;
         let end = Timestamp::from_second(end).ok()?;
         let Self {
@@ -261,7 +261,7 @@ impl AccessLogs {
 /// Appends lines to their files. Only the owner and group can read the files, because URLs may contain tokens.
 fn append(lines: &BTreeMap<PathBuf, String>) -> io::Result<()> {
     for (path, lines) in lines {
-        file::make_directory_with(file::directory_of(path), 0o750)?;
+        file::create_dir_all_with_mode(file::parent_directory(path), 0o750)?;
         let mut file = file::append(path, 0o640)?;
         file.write_all(lines.as_bytes())?;
     }
@@ -273,10 +273,10 @@ mod tests {
     use super::*;
     use hafleet_model::spec::load_balancer::Listener;
 
-    const TOLD: &str = r#"{"backend":"elb-my-shop-80","at":1766311980,"ms":"007","client":"192.0.2.9:4711","server":"192.0.2.1:8080","queue":0,"connect":1,"received":90,"sent":300,"cipher":"-","tls":"-","request":2,"response":1040,"status":200,"method":"GET","uri":"/a?\"b","version":"HTTP/1.1","host":"www.example.com:80","agent":"curl\n"}"#;
+    const RECORD: &str = r#"{"backend":"elb-my-shop-80","at":1766311980,"ms":"007","client":"192.0.2.9:4711","server":"192.0.2.1:8080","queue":0,"connect":1,"received":90,"sent":300,"cipher":"-","tls":"-","request":2,"response":1040,"status":200,"method":"GET","uri":"/a?\"b","version":"HTTP/1.1","host":"www.example.com:80","agent":"curl\n"}"#;
 
     fn entry(line: &str) -> String {
-        let record = Served::read(line).unwrap();
+        let record = LogRecord::parse(line).unwrap();
         assert_eq!(record.balancer(), Some(("my-shop", 80)));
         let balancer = LoadBalancer {
             name: "my-shop".to_owned(),
@@ -286,23 +286,23 @@ mod tests {
             }],
             ..LoadBalancer::default()
         };
-        record.entry("2026-12-21T09:53:00", &balancer, 80)
+        record.to_entry("2026-12-21T09:53:00", &balancer, 80)
     }
 
     #[test]
     fn entries_match_aws_format() {
         assert_eq!(
-            entry(TOLD),
+            entry(RECORD),
             r#"2026-12-21T09:53:00.007000Z my-shop 192.0.2.9:4711 192.0.2.1:8080 0.003000 1.040000 0.000000 200 200 90 300 "GET http://www.example.com:80/a?\"b HTTP/1.1" "curl\n" - -"#
         );
-        let connect_failed = TOLD.replace("\"connect\":1,", "\"connect\":-1,");
+        let connect_failed = RECORD.replace("\"connect\":1,", "\"connect\":-1,");
         let connect_failed = connect_failed.replace(":200,", ":503,");
         let connect_failed = entry(&connect_failed);
         assert!(connect_failed.contains(" - -1 -1 -1 503 0 90 300 "), "{connect_failed}");
-        let (tcp_fields, _) = TOLD.split_once(",\"request\"").unwrap();
+        let (tcp_fields, _) = RECORD.split_once(",\"request\"").unwrap();
         let connection = entry(&format!("{tcp_fields}}}"));
         let expected_suffix = r#" 0.001000 0.000000 0.000000 - - 90 300 "- - - " "-" - -"#;
         assert!(connection.ends_with(expected_suffix), "{connection}");
-        assert_eq!(Served::read("Proxy elb-80 started."), None);
+        assert_eq!(LogRecord::parse("Proxy elb-80 started."), None);
     }
 }

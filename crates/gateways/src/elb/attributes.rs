@@ -6,8 +6,8 @@ use hafleet_model::spec::LoadBalancer;
 use hafleet_model::spec::load_balancer::{AccessLog, Attributes, InstanceCheck};
 use serde_json::{Value, json};
 
-use super::Known;
-use super::answer::Fault;
+use super::FleetSnapshot;
+use super::response::ElbError;
 use super::form::Form;
 
 /// The only key that AWS defines for `AdditionalAttributes`. The value is only stored: HAProxy always rejects desync
@@ -15,10 +15,10 @@ use super::form::Form;
 const DESYNC_MODE: &str = "elb.http.desyncmitigationmode";
 const DESYNC_MODES: [&str; 3] = ["monitor", "defensive", "strictest"];
 
-fn expect(name: &str, number: u16, allowed: &RangeInclusive<u16>) -> Result<(), Fault> {
+fn check_range(name: &str, number: u16, allowed: &RangeInclusive<u16>) -> Result<(), ElbError> {
     match allowed.contains(&number) {
         true => Ok(()),
-        false => Err(Fault::invalid(format!(
+        false => Err(ElbError::invalid(format!(
             "{name} is {number}, and is to be from {} to {}",
             allowed.start(),
             allowed.end()
@@ -28,10 +28,10 @@ fn expect(name: &str, number: u16, allowed: &RangeInclusive<u16>) -> Result<(), 
 
 pub(super) fn configure_health_check(
     form: &Form,
-    _: &Known,
+    _: &FleetSnapshot,
     balancer: &mut LoadBalancer,
-) -> Result<Value, Fault> {
-    let form = form.below("HealthCheck");
+) -> Result<Value, ElbError> {
+    let form = form.nested("HealthCheck");
     let check = InstanceCheck {
         target: form.required("Target")?.to_owned(),
         interval: form.required_value("Interval")?,
@@ -40,7 +40,7 @@ pub(super) fn configure_health_check(
         healthy_threshold: form.required_value("HealthyThreshold")?,
     };
     if check.target().is_none() {
-        return Err(Fault::invalid(
+        return Err(ElbError::invalid(
             "HealthCheck Target must begin with one of HTTP, TCP, HTTPS, SSL, and go on with a port, and a path for HTTP and HTTPS, such as HTTP:80/health",
         ));
     }
@@ -51,26 +51,26 @@ pub(super) fn configure_health_check(
         ("HealthyThreshold", check.healthy_threshold, 2..=10),
     ];
     for (name, number, allowed) in numbers {
-        expect(&format!("HealthCheck {name}"), number, &allowed)?;
+        check_range(&format!("HealthCheck {name}"), number, &allowed)?;
     }
     if check.timeout >= check.interval {
-        return Err(Fault::invalid(
+        return Err(ElbError::invalid(
             "HealthCheck timeout must be less than interval",
         ));
     }
-    let response = json!({"HealthCheck": health_check(&check)});
+    let response = json!({"HealthCheck": describe_health_check(&check)});
     balancer.health_check = Some(check);
     Ok(response)
 }
 
-pub(super) fn modify(form: &Form, _: &Known, balancer: &mut LoadBalancer) -> Result<Value, Fault> {
-    let form = form.below("LoadBalancerAttributes");
+pub(super) fn modify(form: &Form, _: &FleetSnapshot, balancer: &mut LoadBalancer) -> Result<Value, ElbError> {
+    let form = form.nested("LoadBalancerAttributes");
     let attributes = &mut balancer.attributes;
     let set = |value: &mut bool, name| form.value(name).map(|new| *value = new.unwrap_or(*value));
     // Only values in the request are checked, so an out-of-range value in the stored spec does not block other changes.
-    let number = |value: &mut u16, name, allowed| -> Result<(), Fault> {
+    let number = |value: &mut u16, name, allowed| -> Result<(), ElbError> {
         if let Some(new) = form.value(name)? {
-            expect(name, new, &allowed)?;
+            check_range(name, new, &allowed)?;
             *value = new;
         }
         Ok(())
@@ -86,11 +86,11 @@ pub(super) fn modify(form: &Form, _: &Known, balancer: &mut LoadBalancer) -> Res
             interval: 60,
             ..AccessLog::default()
         });
-        let log_form = form.below("AccessLog");
+        let log_form = form.nested("AccessLog");
         log.enabled = log_form.value("Enabled")?.unwrap_or(log.enabled);
         if let Some(minutes) = log_form.value("EmitInterval")? {
             if ![5, 60].contains(&minutes) {
-                return Err(Fault::invalid(format!(
+                return Err(ElbError::invalid(format!(
                     "AccessLog.EmitInterval is {minutes}, and is to be 5 or 60"
                 )));
             }
@@ -106,7 +106,7 @@ pub(super) fn modify(form: &Form, _: &Known, balancer: &mut LoadBalancer) -> Res
         }
         if log.enabled && log.bucket.is_empty() {
             let message = "AccessLog: S3BucketName is missing, without which there is no log";
-            return Err(Fault::configuration(message));
+            return Err(ElbError::invalid_configuration(message));
         }
         let is_configured = log.enabled || !log.bucket.is_empty();
         attributes.access_log = Some(log).filter(|_| is_configured);
@@ -116,11 +116,11 @@ pub(super) fn modify(form: &Form, _: &Known, balancer: &mut LoadBalancer) -> Res
         if key != DESYNC_MODE {
             let truncated: String = key.chars().take(80).collect();
             let message = format!("There is no attribute {truncated:?}: {DESYNC_MODE} is one");
-            return Err(Fault::new(400, "LoadBalancerAttributeNotFound", message));
+            return Err(ElbError::new(400, "LoadBalancerAttributeNotFound", message));
         }
         let value = value.filter(|value| DESYNC_MODES.contains(value));
         let value = value.ok_or_else(|| {
-            Fault::invalid(format!(
+            ElbError::invalid(format!(
                 "{DESYNC_MODE} is to be one of {}",
                 DESYNC_MODES.join(", ")
             ))
@@ -129,11 +129,11 @@ pub(super) fn modify(form: &Form, _: &Known, balancer: &mut LoadBalancer) -> Res
     }
     Ok(json!({
         "LoadBalancerName": balancer.name,
-        "LoadBalancerAttributes": told(&balancer.attributes),
+        "LoadBalancerAttributes": describe_attributes(&balancer.attributes),
     }))
 }
 
-pub(super) fn health_check(check: &InstanceCheck) -> Value {
+pub(super) fn describe_health_check(check: &InstanceCheck) -> Value {
     json!({
         "Target": check.target,
         "Interval": check.interval,
@@ -143,7 +143,7 @@ pub(super) fn health_check(check: &InstanceCheck) -> Value {
     })
 }
 
-pub(super) fn told(attributes: &Attributes) -> Value {
+pub(super) fn describe_attributes(attributes: &Attributes) -> Value {
     let log = attributes.access_log.clone().unwrap_or_default();
     let is_logged = log.enabled || !log.bucket.is_empty();
     let mut additional = attributes.additional.clone();

@@ -8,13 +8,13 @@ use std::collections::BTreeMap;
 use hafleet_api::v1::spec_edit::Action;
 use hafleet_api::{Failure, v1};
 use hafleet_model::spec::load_balancer::{Listener, Protocol, certificate_name};
-use hafleet_model::spec::{LoadBalancer, faults_of_load_balancer};
+use hafleet_model::spec::{LoadBalancer, validate_load_balancer};
 use jiff::Timestamp;
 use serde_json::{Map, Value, json};
 
-use super::Known;
-use super::answer::Fault;
-use super::describe::{LIMITS, unknown};
+use super::FleetSnapshot;
+use super::response::ElbError;
+use super::describe::{LIMITS, unknown_action};
 use super::form::Form;
 use super::{attributes, instances, listener_policies};
 
@@ -26,12 +26,12 @@ const GROUP_TAG: &str = "hafleet:auto-scaling-group";
 const HOSTS_TAG: &str = "hafleet:hosts";
 
 /// Applies `action` to `balancers` and returns the action's result.
-pub(super) fn change(
+pub(super) fn apply_action(
     action: &str,
     form: &Form,
-    fleet: &Known,
+    fleet: &FleetSnapshot,
     balancers: &mut Vec<LoadBalancer>,
-) -> Result<Value, Fault> {
+) -> Result<Value, ElbError> {
     match action {
         "CreateLoadBalancer" => return create(form, fleet, balancers),
         "DeleteLoadBalancer" => {
@@ -40,37 +40,37 @@ pub(super) fn change(
             return Ok(json!({}));
         }
         "AddTags" | "RemoveTags" => {
-            let names = form.texts("LoadBalancerNames");
+            let names = form.strings("LoadBalancerNames");
             let [name] = names.as_slice() else {
-                return Err(Fault::invalid("LoadBalancerNames is to have one name"));
+                return Err(ElbError::invalid("LoadBalancerNames is to have one name"));
             };
-            return tag(action == "AddTags", form, find(balancers, name)?);
+            return update_tags(action == "AddTags", form, find(balancers, name)?);
         }
         _ => {}
     }
-    let Some(handler) = of_one(action) else {
-        return Err(unknown(action));
+    let Some(handler) = action_handler(action) else {
+        return Err(unknown_action(action));
     };
     handler(form, fleet, find(balancers, form.required("LoadBalancerName")?)?)
 }
 
 /// Validates the load balancers that are new or modified in `after`.
-pub(super) fn expect_valid(before: &[LoadBalancer], after: &[LoadBalancer]) -> Result<(), Fault> {
+pub(super) fn validate_changed(before: &[LoadBalancer], after: &[LoadBalancer]) -> Result<(), ElbError> {
     let mut changed = after.iter().filter(|balancer| !before.contains(balancer));
-    let diagnostic = changed.find_map(|balancer| faults_of_load_balancer(balancer).into_iter().next());
+    let diagnostic = changed.find_map(|balancer| validate_load_balancer(balancer).into_iter().next());
     let Some(diagnostic) = diagnostic else {
         return Ok(());
     };
     let message = format!("{}: {}", diagnostic.path, diagnostic.message);
     Err(match diagnostic.path.starts_with("attributes") {
-        true => Fault::configuration(message),
-        false => Fault::invalid(message),
+        true => ElbError::invalid_configuration(message),
+        false => ElbError::invalid(message),
     })
 }
 
 /// Rejects the first use of an `except_*` field while an outdated agent is live. That agent would reject this spec and
 /// all later ones.
-pub(super) fn expect_understood(fleet: &Known, after: &[LoadBalancer]) -> Result<(), Fault> {
+pub(super) fn check_agent_support(fleet: &FleetSnapshot, after: &[LoadBalancer]) -> Result<(), ElbError> {
     let has_exclusions = |balancer: &LoadBalancer| {
         let lists = [
             &balancer.except_instances,
@@ -80,17 +80,17 @@ pub(super) fn expect_understood(fleet: &Known, after: &[LoadBalancer]) -> Result
         lists.into_iter().any(|list| !list.is_empty())
     };
     let had_exclusions = fleet.spec().load_balancers.iter().any(has_exclusions);
-    if had_exclusions || fleet.outdated.is_empty() || !after.iter().any(has_exclusions) {
+    if had_exclusions || fleet.outdated_nodes.is_empty() || !after.iter().any(has_exclusions) {
         return Ok(());
     }
-    let outdated = Failure::Outdated(fleet.outdated.join(", "));
-    Err(Fault::configuration(outdated.to_string()))
+    let outdated = Failure::Outdated(fleet.outdated_nodes.join(", "));
+    Err(ElbError::invalid_configuration(outdated.to_string()))
 }
 
-type Change = fn(&Form, &Known, &mut LoadBalancer) -> Result<Value, Fault>;
+type ActionHandler = fn(&Form, &FleetSnapshot, &mut LoadBalancer) -> Result<Value, ElbError>;
 
 /// Returns the handler of an action that modifies one existing load balancer.
-fn of_one(action: &str) -> Option<Change> {
+fn action_handler(action: &str) -> Option<ActionHandler> {
     Some(match action {
         "CreateLoadBalancerListeners" => create_listeners,
         "DeleteLoadBalancerListeners" => delete_listeners,
@@ -103,10 +103,10 @@ fn of_one(action: &str) -> Option<Change> {
         "CreateLBCookieStickinessPolicy" => listener_policies::create_lb_cookie,
         "CreateLoadBalancerPolicy" => listener_policies::create,
         "DeleteLoadBalancerPolicy" => listener_policies::delete,
-        "SetLoadBalancerPoliciesOfListener" => listener_policies::set_of_listener,
-        "SetLoadBalancerPoliciesForBackendServer" => listener_policies::set_of_instances,
+        "SetLoadBalancerPoliciesOfListener" => listener_policies::set_for_listener,
+        "SetLoadBalancerPoliciesForBackendServer" => listener_policies::set_for_instance_port,
         "ApplySecurityGroupsToLoadBalancer" => |form, _, balancer| {
-            balancer.security_groups = form.texts("SecurityGroups");
+            balancer.security_groups = form.strings("SecurityGroups");
             Ok(json!({"SecurityGroups": balancer.security_groups}))
         },
         "AttachLoadBalancerToSubnets" => instances::attach_subnets,
@@ -117,12 +117,12 @@ fn of_one(action: &str) -> Option<Change> {
     })
 }
 
-fn find<'a>(balancers: &'a mut [LoadBalancer], name: &str) -> Result<&'a mut LoadBalancer, Fault> {
+fn find<'a>(balancers: &'a mut [LoadBalancer], name: &str) -> Result<&'a mut LoadBalancer, ElbError> {
     let balancer = balancers.iter_mut().find(|balancer| balancer.name == name);
-    balancer.ok_or_else(|| Fault::no_balancer(name))
+    balancer.ok_or_else(|| ElbError::balancer_not_found(name))
 }
 
-pub(super) fn add(list: &mut Vec<String>, items: Vec<String>) {
+pub(super) fn add_unique(list: &mut Vec<String>, items: Vec<String>) {
     for item in items {
         if !list.contains(&item) {
             list.push(item);
@@ -130,38 +130,38 @@ pub(super) fn add(list: &mut Vec<String>, items: Vec<String>) {
     }
 }
 
-pub(super) fn remove(list: &mut Vec<String>, items: &[String]) {
+pub(super) fn remove_all(list: &mut Vec<String>, items: &[String]) {
     list.retain(|item| !items.contains(item));
 }
 
-pub(super) fn most(name: &str) -> usize {
+pub(super) fn account_limit(name: &str) -> usize {
     let mut limits = LIMITS.iter();
     limits
         .find(|(limit, _)| *limit == name)
         .map_or(0, |(_, max)| *max)
 }
 
-fn create(form: &Form, fleet: &Known, balancers: &mut Vec<LoadBalancer>) -> Result<Value, Fault> {
+fn create(form: &Form, fleet: &FleetSnapshot, balancers: &mut Vec<LoadBalancer>) -> Result<Value, ElbError> {
     let name = form.required("LoadBalancerName")?;
-    let listeners = listeners(form, fleet)?;
+    let listeners = parse_listeners(form, fleet)?;
     if listeners.is_empty() {
-        return Err(Fault::invalid(
+        return Err(ElbError::invalid(
             "Listeners is missing: at least one is needed",
         ));
     }
     let mut balancer = LoadBalancer {
         name: name.to_owned(),
         scheme: form.text("Scheme").map(str::to_owned),
-        availability_zones: form.texts("AvailabilityZones"),
-        subnets: form.texts("Subnets"),
-        security_groups: form.texts("SecurityGroups"),
+        availability_zones: form.strings("AvailabilityZones"),
+        subnets: form.strings("Subnets"),
+        security_groups: form.strings("SecurityGroups"),
         created_at: Some(Timestamp::now().strftime("%Y-%m-%dT%H:%M:%SZ").to_string()),
         ..LoadBalancer::default()
     };
     let scheme = balancer.scheme.as_deref().unwrap_or("internet-facing");
     if !["internet-facing", "internal"].contains(&scheme) {
         let message = format!("Scheme {scheme:?} is not allowed: internal is, or none");
-        return Err(Fault::new(400, "InvalidScheme", message));
+        return Err(ElbError::new(400, "InvalidScheme", message));
     }
     add_tags(&mut balancer, form)?;
     for listener in listeners {
@@ -170,12 +170,12 @@ fn create(form: &Form, fleet: &Known, balancers: &mut Vec<LoadBalancer>) -> Resu
     let response = json!({"DNSName": fleet.dns_name(&balancer)});
     if let Some(existing) = balancers.iter().find(|existing| existing.name == name) {
         // Creation is idempotent, even if listeners have been added since.
-        let has_listener = |requested: &Listener| existing.listeners.iter().any(|item| is_same(item, requested));
+        let has_listener = |requested: &Listener| existing.listeners.iter().any(|item| is_same_listener(item, requested));
         if balancer.listeners.iter().all(has_listener) && existing.scheme == balancer.scheme {
             return Ok(response);
         }
         let message = "The specified load balancer name already exists for this account, with other listeners or another scheme";
-        return Err(Fault::new(400, "DuplicateLoadBalancerName", message));
+        return Err(ElbError::new(400, "DuplicateLoadBalancerName", message));
     }
     if let Some(similar) = balancers
         .iter()
@@ -185,41 +185,41 @@ fn create(form: &Form, fleet: &Known, balancers: &mut Vec<LoadBalancer>) -> Resu
             "There is {} already, and DNS knows no capitals: take another name",
             similar.name
         );
-        return Err(Fault::new(400, "DuplicateLoadBalancerName", message));
+        return Err(ElbError::new(400, "DuplicateLoadBalancerName", message));
     }
-    if balancers.len() >= most("classic-load-balancers") {
+    if balancers.len() >= account_limit("classic-load-balancers") {
         let message = "there are as many load balancers as a fleet may have: delete one";
-        return Err(Fault::new(400, "TooManyLoadBalancers", message));
+        return Err(ElbError::new(400, "TooManyLoadBalancers", message));
     }
     balancers.push(balancer);
     Ok(response)
 }
 
-fn listeners(form: &Form, fleet: &Known) -> Result<Vec<Listener>, Fault> {
+fn parse_listeners(form: &Form, fleet: &FleetSnapshot) -> Result<Vec<Listener>, ElbError> {
     let members = form.members("Listeners");
     members
         .iter()
-        .map(|member| listener(member, fleet))
+        .map(|member| parse_listener(member, fleet))
         .collect()
 }
 
-fn listener(form: &Form, fleet: &Known) -> Result<Listener, Fault> {
+fn parse_listener(form: &Form, fleet: &FleetSnapshot) -> Result<Listener, ElbError> {
     let protocol = |text: &str| {
-        Protocol::read(text).ok_or_else(|| {
+        Protocol::parse(text).ok_or_else(|| {
             let truncated: String = text.chars().take(40).collect();
             let message = format!("{truncated:?} is no protocol: HTTP, HTTPS, TCP and SSL are");
-            Fault::new(400, "UnsupportedProtocol", message)
+            ElbError::new(400, "UnsupportedProtocol", message)
         })
     };
     let client_protocol = protocol(form.required("Protocol")?)?;
     let certificate = form.text("SSLCertificateId");
     if client_protocol.is_tls() {
         let Some(certificate) = certificate else {
-            return Err(Fault::invalid(
+            return Err(ElbError::invalid(
                 "Secure Listeners need to specify a SSLCertificateId",
             ));
         };
-        expect_certificate(certificate, fleet)?;
+        check_certificate_exists(certificate, fleet)?;
     }
     let instance_protocol = form.text("InstanceProtocol").map(protocol).transpose()?;
     let listener = Listener {
@@ -238,7 +238,7 @@ fn listener(form: &Form, fleet: &Known) -> Result<Listener, Fault> {
     })
 }
 
-fn expect_certificate(certificate: &str, fleet: &Known) -> Result<(), Fault> {
+fn check_certificate_exists(certificate: &str, fleet: &FleetSnapshot) -> Result<(), ElbError> {
     if fleet.certificates.contains(certificate_name(certificate)) {
         return Ok(());
     }
@@ -246,11 +246,11 @@ fn expect_certificate(certificate: &str, fleet: &Known) -> Result<(), Fault> {
     let message = format!(
         "Server Certificate not found for the key: {truncated}; what follows its last / is to be the name of a certificate that `hafleet certificate list` shows"
     );
-    Err(Fault::new(400, "CertificateNotFound", message))
+    Err(ElbError::new(400, "CertificateNotFound", message))
 }
 
 /// Compares two listeners, ignoring the policies that were attached to `existing` after its creation.
-fn is_same(existing: &Listener, requested: &Listener) -> bool {
+fn is_same_listener(existing: &Listener, requested: &Listener) -> bool {
     let bare = Listener {
         policies: Vec::new(),
         ..existing.clone()
@@ -258,23 +258,23 @@ fn is_same(existing: &Listener, requested: &Listener) -> bool {
     bare == *requested
 }
 
-fn add_listener(balancer: &mut LoadBalancer, listener: Listener) -> Result<(), Fault> {
+fn add_listener(balancer: &mut LoadBalancer, listener: Listener) -> Result<(), ElbError> {
     let existing = balancer
         .listeners
         .iter()
         .find(|existing| existing.port == listener.port);
     match existing {
         Some(existing) => {
-            if is_same(existing, &listener) {
+            if is_same_listener(existing, &listener) {
                 return Ok(());
             }
             let message = format!(
                 "A listener already exists for {} with LoadBalancerPort {}, but with a different InstancePort, Protocol, or SSLCertificateId",
                 balancer.name, existing.port
             );
-            Err(Fault::new(400, "DuplicateListener", message))
+            Err(ElbError::new(400, "DuplicateListener", message))
         }
-        None if balancer.listeners.len() >= most("classic-listeners") => Err(Fault::configuration(
+        None if balancer.listeners.len() >= account_limit("classic-listeners") => Err(ElbError::invalid_configuration(
             "there are as many listeners as a load balancer may have",
         )),
         None => {
@@ -286,57 +286,57 @@ fn add_listener(balancer: &mut LoadBalancer, listener: Listener) -> Result<(), F
 
 fn create_listeners(
     form: &Form,
-    fleet: &Known,
+    fleet: &FleetSnapshot,
     balancer: &mut LoadBalancer,
-) -> Result<Value, Fault> {
-    for listener in listeners(form, fleet)? {
+) -> Result<Value, ElbError> {
+    for listener in parse_listeners(form, fleet)? {
         add_listener(balancer, listener)?;
     }
     Ok(json!({}))
 }
 
-fn delete_listeners(form: &Form, _: &Known, balancer: &mut LoadBalancer) -> Result<Value, Fault> {
-    let ports = form.texts("LoadBalancerPorts");
+fn delete_listeners(form: &Form, _: &FleetSnapshot, balancer: &mut LoadBalancer) -> Result<Value, ElbError> {
+    let ports = form.strings("LoadBalancerPorts");
     let listeners = &mut balancer.listeners;
     listeners.retain(|listener| !ports.contains(&listener.port.to_string()));
     Ok(json!({}))
 }
 
 /// Returns the listener on the request's `LoadBalancerPort`.
-pub(super) fn at_port<'b>(
+pub(super) fn requested_listener<'b>(
     form: &Form,
     balancer: &'b mut LoadBalancer,
-) -> Result<&'b mut Listener, Fault> {
+) -> Result<&'b mut Listener, ElbError> {
     let port: u16 = form.required_value("LoadBalancerPort")?;
     let mut listeners = balancer.listeners.iter_mut();
     listeners
         .find(|listener| listener.port == port)
         .ok_or_else(|| {
             let message = format!("There is no listener for load balancer with port {port}");
-            Fault::new(400, "ListenerNotFound", message)
+            ElbError::new(400, "ListenerNotFound", message)
         })
 }
 
 fn set_certificate(
     form: &Form,
-    fleet: &Known,
+    fleet: &FleetSnapshot,
     balancer: &mut LoadBalancer,
-) -> Result<Value, Fault> {
+) -> Result<Value, ElbError> {
     let certificate = form.required("SSLCertificateId")?;
-    let listener = at_port(form, balancer)?;
+    let listener = requested_listener(form, balancer)?;
     if !listener.protocol.is_tls() {
         let message = format!(
             "a listener for {} has no certificate",
             listener.protocol.as_str()
         );
-        return Err(Fault::configuration(message));
+        return Err(ElbError::invalid_configuration(message));
     }
-    expect_certificate(certificate, fleet)?;
+    check_certificate_exists(certificate, fleet)?;
     listener.certificate = Some(certificate.to_owned());
     Ok(json!({}))
 }
 
-fn tag(is_add: bool, form: &Form, balancer: &mut LoadBalancer) -> Result<Value, Fault> {
+fn update_tags(is_add: bool, form: &Form, balancer: &mut LoadBalancer) -> Result<Value, ElbError> {
     if is_add {
         add_tags(balancer, form)?;
         return Ok(json!({}));
@@ -344,13 +344,13 @@ fn tag(is_add: bool, form: &Form, balancer: &mut LoadBalancer) -> Result<Value, 
     for member in form.members("Tags") {
         let key = member.required("Key")?;
         balancer.tags.remove(key);
-        mean(balancer, key, "");
+        apply_reserved_tag(balancer, key, "");
     }
     Ok(json!({}))
 }
 
 /// Updates the field that a reserved `hafleet:` tag controls. Other tags have no effect.
-fn mean(balancer: &mut LoadBalancer, key: &str, value: &str) {
+fn apply_reserved_tag(balancer: &mut LoadBalancer, key: &str, value: &str) {
     match key {
         GROUP_TAG => {
             let group = Some(value.to_owned());
@@ -361,27 +361,27 @@ fn mean(balancer: &mut LoadBalancer, key: &str, value: &str) {
     }
 }
 
-fn add_tags(balancer: &mut LoadBalancer, form: &Form) -> Result<(), Fault> {
+fn add_tags(balancer: &mut LoadBalancer, form: &Form) -> Result<(), ElbError> {
     let mut keys = Vec::new();
     for member in form.members("Tags") {
         let key = member.required("Key")?.to_owned();
         let value = member.text("Value").unwrap_or_default().to_owned();
         if key.chars().count() > 128 || value.chars().count() > 256 {
-            return Err(Fault::invalid(
+            return Err(ElbError::invalid(
                 "a tag's Key may have 128 characters, and its Value 256",
             ));
         }
         if keys.contains(&key) {
             let message = format!("the tag {key} is there twice");
-            return Err(Fault::new(400, "DuplicateTagKeys", message));
+            return Err(ElbError::new(400, "DuplicateTagKeys", message));
         }
-        mean(balancer, &key, &value);
+        apply_reserved_tag(balancer, &key, &value);
         balancer.tags.insert(key.clone(), value);
         keys.push(key);
     }
     if balancer.tags.len() > MAX_TAGS {
         let message = format!("a load balancer may have {MAX_TAGS} tags");
-        return Err(Fault::new(400, "TooManyTags", message));
+        return Err(ElbError::new(400, "TooManyTags", message));
     }
     Ok(())
 }

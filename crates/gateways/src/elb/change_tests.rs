@@ -1,33 +1,33 @@
 use std::sync::Arc;
 
-use hafleet_haproxy::elb::places::Known as Places;
+use hafleet_haproxy::elb::instances::AddressContext as Places;
 use hafleet_model::Endpoints;
 use hafleet_model::endpoints::Endpoint;
 use hafleet_model::spec::load;
 
 use super::*;
-use crate::elb::answer::{Answer, NAMESPACE};
+use crate::elb::response::{ElbResponse, NAMESPACE};
 use crate::elb::describe;
-use crate::elb::instances::expect_places;
+use crate::elb::instances::check_addresses;
 
-fn known(text: &str) -> Known {
-    Known {
+fn snapshot(text: &str) -> FleetSnapshot {
+    FleetSnapshot {
         revision: None,
         loaded: Arc::new(load(text).unwrap_or_else(|diagnostics| panic!("{diagnostics}"))),
         endpoints: Arc::default(),
         certificates: ["www.pem".to_owned()].into(),
         address: "192.0.2.1".to_owned(),
-        outdated: Vec::new(),
+        outdated_nodes: Vec::new(),
     }
 }
 
 /// Applies `requests` in order, and returns the resulting load balancers and the last response.
-fn done(fleet: &Known, requests: &[&str]) -> Result<(Vec<LoadBalancer>, Value), Fault> {
+fn run(fleet: &FleetSnapshot, requests: &[&str]) -> Result<(Vec<LoadBalancer>, Value), ElbError> {
     let mut balancers = fleet.spec().load_balancers.clone();
     let mut response = Value::Null;
     for request in requests {
-        let form = Form::read(request, b"").unwrap();
-        response = change(form.required("Action")?, &form, fleet, &mut balancers)?;
+        let form = Form::parse(request, b"").unwrap();
+        response = apply_action(form.required("Action")?, &form, fleet, &mut balancers)?;
     }
     Ok((balancers, response))
 }
@@ -67,27 +67,27 @@ const ACTIONS: [&str; 29] = [
 
 /// Returns whether `action` is implemented, even if it rejects `query`. Also checks that a successful response is
 /// well-formed XML.
-fn is_known(action: &str, query: &str) -> bool {
-    let fleet = known(
+fn is_implemented(action: &str, query: &str) -> bool {
+    let fleet = snapshot(
         "version: 1\nload_balancers: [{name: x, listeners: [{port: 80, instance_port: 80}]}]",
     );
-    let form = Form::read(query, b"").unwrap();
+    let form = Form::parse(query, b"").unwrap();
     let result = match action {
-        "DescribeInstanceHealth" => describe::named(&form, &fleet).map(|_| Value::default()),
+        "DescribeInstanceHealth" => describe::requested_balancer(&form, &fleet).map(|_| Value::default()),
         _ if action.starts_with("Describe") => describe::describe(action, &form, &fleet),
         _ => {
             let mut balancers = fleet.spec().load_balancers.clone();
-            change(action, &form, &fleet, &mut balancers)
+            apply_action(action, &form, &fleet, &mut balancers)
         }
     };
     match result {
         Ok(result) => {
-            let response = Answer {
+            let response = ElbResponse {
                 namespace: NAMESPACE,
                 action: "Any".to_owned(),
                 result,
             };
-            let text = response.text("1");
+            let text = response.into_xml("1");
             let mut reader = quick_xml::Reader::from_str(&text);
             while reader.read_event().unwrap() != quick_xml::events::Event::Eof {}
             true
@@ -99,9 +99,9 @@ fn is_known(action: &str, query: &str) -> bool {
 #[test]
 fn all_actions_are_implemented() {
     for action in ACTIONS {
-        assert!(is_known(action, "LoadBalancerName=x"), "{action}");
+        assert!(is_implemented(action, "LoadBalancerName=x"), "{action}");
     }
-    assert!(!is_known("DescribeTargetGroups", "") && !is_known("Delete", ""));
+    assert!(!is_implemented("DescribeTargetGroups", "") && !is_implemented("Delete", ""));
 }
 
 proptest::proptest! {
@@ -113,7 +113,7 @@ proptest::proptest! {
         names in proptest::collection::vec("(LoadBalancerName|Listeners|Instances|Policy(Name|Names|Attributes)|Tags|HealthCheck|LoadBalancerAttributes)(\\.(member|[0-9]{1,11}|Key|Value|Target|Interval|Protocol|InstanceId)){0,3}=[ -~]{0,9}", 0..9),
     ) {
         let query = format!("LoadBalancerName=x&{}", names.join("&"));
-        assert!(is_known(action, &query));
+        assert!(is_implemented(action, &query));
     }
 }
 
@@ -121,9 +121,9 @@ const CREATE: &str = "Action=CreateLoadBalancer&LoadBalancerName=shop&Listeners.
 
 #[test]
 fn create_is_idempotent_and_can_be_described() {
-    let fleet = known("version: 1");
+    let fleet = snapshot("version: 1");
     let register = "Action=RegisterInstancesWithLoadBalancer&LoadBalancerName=shop&Instances.member.1.InstanceId=i-0123456789abcdef0";
-    let (balancers, response) = done(&fleet, &[CREATE, CREATE, register]).unwrap();
+    let (balancers, response) = run(&fleet, &[CREATE, CREATE, register]).unwrap();
     assert_eq!(response["Instances"][0]["InstanceId"], "i-0123456789abcdef0");
     assert_eq!(balancers.len(), 1);
     let edits = edits(&[], &balancers);
@@ -132,7 +132,7 @@ fn create_is_idempotent_and_can_be_described() {
         "version: 1\nload_balancers: [{}]",
         serde_json::to_string(&balancers[0]).unwrap()
     );
-    let stored = self::known(&text);
+    let stored = self::snapshot(&text);
     let form = Form::default();
     let description = describe::describe("DescribeLoadBalancers", &form, &stored).unwrap();
     let description = &description["LoadBalancerDescriptions"][0];
@@ -146,8 +146,8 @@ fn create_is_idempotent_and_can_be_described() {
 
 #[test]
 fn invalid_requests_return_aws_error_codes() {
-    let fleet = known("version: 1");
-    let code = |requests: &[&str]| done(&fleet, requests).map(drop).unwrap_err().code;
+    let fleet = snapshot("version: 1");
+    let code = |requests: &[&str]| run(&fleet, requests).map(drop).unwrap_err().code;
     let query = |rest: &str| format!("Action={rest}&LoadBalancerName=shop");
     assert_eq!(code(&["Action=Fly&LoadBalancerName=x"]), "InvalidAction");
     assert_eq!(code(&[&query("ConfigureHealthCheck")]), "LoadBalancerNotFound");
@@ -161,7 +161,7 @@ fn invalid_requests_return_aws_error_codes() {
         "{secure}&Listeners.member.1.SSLCertificateId=arn:aws:iam::1:server-certificate/x.pem"
     );
     assert_eq!(code(&[&secure]), "CertificateNotFound");
-    done(&fleet, &[&secure.replace("x.pem", "www.pem")]).unwrap();
+    run(&fleet, &[&secure.replace("x.pem", "www.pem")]).unwrap();
     let unknown = query("RegisterInstancesWithLoadBalancer&Instances.member.1.InstanceId=web1");
     assert_eq!(code(&[CREATE, &unknown]), "InvalidInstance");
     let policy = query("SetLoadBalancerPoliciesOfListener&LoadBalancerPort=80&PolicyNames.member.1=x");
@@ -174,12 +174,12 @@ fn invalid_requests_return_aws_error_codes() {
 
 #[test]
 fn edits_contain_only_changed_fields() {
-    let fleet = known("version: 1");
-    let (before, _) = done(&fleet, &[CREATE]).unwrap();
+    let fleet = snapshot("version: 1");
+    let (before, _) = run(&fleet, &[CREATE]).unwrap();
     let modify = "Action=ModifyLoadBalancerAttributes&LoadBalancerName=shop&LoadBalancerAttributes.ConnectionDraining.Enabled=false";
     let mut after = before.clone();
-    let form = Form::read(modify, b"").unwrap();
-    change("ModifyLoadBalancerAttributes", &form, &fleet, &mut after).unwrap();
+    let form = Form::parse(modify, b"").unwrap();
+    apply_action("ModifyLoadBalancerAttributes", &form, &fleet, &mut after).unwrap();
     assert_eq!(edits(&before, &after), []);
     after[0].tags.insert("team".to_owned(), "web".to_owned());
     let changed = edits(&before, &after);
@@ -189,7 +189,7 @@ fn edits_contain_only_changed_fields() {
 
 #[test]
 fn instances_cannot_target_agent_ports_or_loopback() {
-    let fleet = known(
+    let fleet = snapshot(
         "version: 1\nbackends: [{name: app, servers: [{name: web1, address: 127.0.0.21, port: 9000}]}]",
     );
     let agent = ("lb1".parse().unwrap(), "127.0.0.11:6666".parse().unwrap());
@@ -204,8 +204,8 @@ fn instances_cannot_target_agent_ports_or_loopback() {
         )
     };
     let rejection = |requests: &[&str]| {
-        let (balancers, _) = done(&fleet, requests).unwrap();
-        let error = expect_places(&fleet, &addresses, balancers).err();
+        let (balancers, _) = run(&fleet, requests).unwrap();
+        let error = check_addresses(&fleet, &addresses, balancers).err();
         error.map(|error| (error.code, error.message))
     };
     for (instance, port, expected) in [
@@ -252,7 +252,7 @@ fn instances_cannot_target_agent_ports_or_loopback() {
 
 #[test]
 fn excluded_instances_and_zones_can_be_restored() {
-    let mut fleet = known(
+    let mut fleet = snapshot(
         "version: 1\nload_balancers: [{name: shop, listeners: [{port: 80, instance_port: 80}], auto_scaling_group: web, availability_zones: [a, b]}]",
     );
     let endpoint = |name: &str| Endpoint {
@@ -271,11 +271,11 @@ fn excluded_instances_and_zones_can_be_restored() {
     let query = |rest: &str| format!("Action={rest}&LoadBalancerName=shop");
     let instance = "Instances.member.1.InstanceId=i-000000a1";
     let deregister = query(&format!("DeregisterInstancesFromLoadBalancer&{instance}"));
-    let (balancers, response) = done(&fleet, &[&deregister]).unwrap();
+    let (balancers, response) = run(&fleet, &[&deregister]).unwrap();
     assert_eq!(balancers[0].except_instances, ["i-000000a1"]);
     assert_eq!(response, json!({"Instances": [{"InstanceId": "i-000000a2"}]}));
     let register = query(&format!("RegisterInstancesWithLoadBalancer&{instance}"));
-    let (balancers, _) = done(&fleet, &[&deregister, &register]).unwrap();
+    let (balancers, _) = run(&fleet, &[&deregister, &register]).unwrap();
     assert_eq!(balancers, fleet.spec().load_balancers, "the instance is managed by its group again");
 
     let zone = |action: &str, zone: &str| {
@@ -284,15 +284,15 @@ fn excluded_instances_and_zones_can_be_restored() {
         ))
     };
     let (disable, enable) = (zone("Disable", "a"), zone("Enable", "a"));
-    let (balancers, _) = done(&fleet, &[&disable]).unwrap();
-    assert!(balancers[0].leaves_out(&endpoint("i-000000a1")));
+    let (balancers, _) = run(&fleet, &[&disable]).unwrap();
+    assert!(balancers[0].excludes(&endpoint("i-000000a1")));
     // Older agents would reject the spec.
-    fleet.outdated = vec!["lb2".to_owned()];
-    let error = expect_understood(&fleet, &balancers).unwrap_err();
+    fleet.outdated_nodes = vec!["lb2".to_owned()];
+    let error = check_agent_support(&fleet, &balancers).unwrap_err();
     assert!(error.message.contains("upgrade lb2"), "{error:?}");
-    let (balancers, _) = done(&fleet, &[&disable, &enable]).unwrap();
-    assert!(!balancers[0].leaves_out(&endpoint("i-000000a1")));
-    expect_understood(&fleet, &balancers).unwrap();
-    let last = done(&fleet, &[&disable, &zone("Disable", "b")]).unwrap_err();
+    let (balancers, _) = run(&fleet, &[&disable, &enable]).unwrap();
+    assert!(!balancers[0].excludes(&endpoint("i-000000a1")));
+    check_agent_support(&fleet, &balancers).unwrap();
+    let last = run(&fleet, &[&disable, &zone("Disable", "b")]).unwrap_err();
     assert_eq!(last.code, "InvalidConfigurationRequest");
 }

@@ -4,15 +4,15 @@ use hafleet_model::spec::LoadBalancer;
 use hafleet_model::spec::load_balancer::{Listener, Policy, SECURITY_POLICIES};
 use serde_json::{Value, json};
 
-use super::Known;
-use super::answer::Fault;
+use super::FleetSnapshot;
+use super::response::ElbError;
 use super::form::Form;
 use super::{attributes, policies, security};
 
 /// The default and maximum number of load balancers per page.
-const PAGE: usize = 400;
+const MAX_PAGE_SIZE: usize = 400;
 /// Maximum number of load balancer names in a `DescribeTags` request.
-const MAX_TAGGED: usize = 20;
+const MAX_DESCRIBE_TAGS_NAMES: usize = 20;
 /// This implementation's account limits, keyed by AWS's limit names.
 pub(super) const LIMITS: [(&str, usize); 3] = [
     ("classic-load-balancers", 5_000),
@@ -20,52 +20,52 @@ pub(super) const LIMITS: [(&str, usize); 3] = [
     ("classic-registered-instances", 1_000),
 ];
 
-pub(super) fn describe(action: &str, form: &Form, fleet: &Known) -> Result<Value, Fault> {
+pub(super) fn describe(action: &str, form: &Form, fleet: &FleetSnapshot) -> Result<Value, ElbError> {
     match action {
-        "DescribeLoadBalancers" => balancers(form, fleet),
+        "DescribeLoadBalancers" => describe_balancers(form, fleet),
         "DescribeLoadBalancerAttributes" => {
-            let balancer = named(form, fleet)?;
-            Ok(json!({"LoadBalancerAttributes": attributes::told(&balancer.attributes)}))
+            let balancer = requested_balancer(form, fleet)?;
+            Ok(json!({"LoadBalancerAttributes": attributes::describe_attributes(&balancer.attributes)}))
         }
-        "DescribeLoadBalancerPolicies" => described_policies(form, fleet),
-        "DescribeLoadBalancerPolicyTypes" => policies::types(&form.texts("PolicyTypeNames")),
-        "DescribeTags" => tags(form, fleet),
+        "DescribeLoadBalancerPolicies" => describe_policies(form, fleet),
+        "DescribeLoadBalancerPolicyTypes" => policies::describe_types(&form.strings("PolicyTypeNames")),
+        "DescribeTags" => describe_tags(form, fleet),
         "DescribeAccountLimits" => {
             let limits = LIMITS.map(|(name, max)| json!({"Name": name, "Max": max.to_string()}));
             Ok(json!({"Limits": limits}))
         }
-        _ => Err(unknown(action)),
+        _ => Err(unknown_action(action)),
     }
 }
 
-pub(super) fn unknown(action: &str) -> Fault {
+pub(super) fn unknown_action(action: &str) -> ElbError {
     let truncated: String = action.chars().take(80).collect();
     let message = format!("Classic Load Balancers have no action {truncated:?}");
-    Fault::new(400, "InvalidAction", message)
+    ElbError::new(400, "InvalidAction", message)
 }
 
 /// Returns the load balancer named by the request's `LoadBalancerName`.
-pub(super) fn named<'k>(form: &Form, fleet: &'k Known) -> Result<&'k LoadBalancer, Fault> {
+pub(super) fn requested_balancer<'k>(form: &Form, fleet: &'k FleetSnapshot) -> Result<&'k LoadBalancer, ElbError> {
     find(fleet, form.required("LoadBalancerName")?)
 }
 
-fn find<'k>(fleet: &'k Known, name: &str) -> Result<&'k LoadBalancer, Fault> {
+fn find<'k>(fleet: &'k FleetSnapshot, name: &str) -> Result<&'k LoadBalancer, ElbError> {
     let mut balancers = fleet.spec().load_balancers.iter();
     balancers.find(|balancer| balancer.name == name)
-        .ok_or_else(|| Fault::no_balancer(name))
+        .ok_or_else(|| ElbError::balancer_not_found(name))
 }
 
-fn balancers(form: &Form, fleet: &Known) -> Result<Value, Fault> {
-    let names = form.texts("LoadBalancerNames");
+fn describe_balancers(form: &Form, fleet: &FleetSnapshot) -> Result<Value, ElbError> {
+    let names = form.strings("LoadBalancerNames");
     if !names.is_empty() {
-        let descriptions = names.iter().map(|name| Ok(told(fleet, find(fleet, name)?)));
-        let descriptions = descriptions.collect::<Result<Vec<_>, Fault>>()?;
+        let descriptions = names.iter().map(|name| Ok(describe_balancer(fleet, find(fleet, name)?)));
+        let descriptions = descriptions.collect::<Result<Vec<_>, ElbError>>()?;
         return Ok(json!({"LoadBalancerDescriptions": descriptions}));
     }
-    let size = form.value("PageSize")?.unwrap_or(PAGE);
-    if !(1..=PAGE).contains(&size) {
-        return Err(Fault::invalid(format!(
-            "PageSize is to be from 1 to {PAGE}"
+    let size = form.value("PageSize")?.unwrap_or(MAX_PAGE_SIZE);
+    if !(1..=MAX_PAGE_SIZE).contains(&size) {
+        return Err(ElbError::invalid(format!(
+            "PageSize is to be from 1 to {MAX_PAGE_SIZE}"
         )));
     }
     let balancers = &fleet.spec().load_balancers;
@@ -76,23 +76,23 @@ fn balancers(form: &Form, fleet: &Known) -> Result<Value, Fault> {
     sorted.retain(|balancer| balancer.name.as_str() > marker);
     let page = sorted.get(..size.min(sorted.len())).unwrap_or_default();
     let next = (sorted.len() > size).then(|| page.last().map(|last| last.name.clone()));
-    let page: Vec<_> = page.iter().map(|balancer| told(fleet, balancer)).collect();
+    let page: Vec<_> = page.iter().map(|balancer| describe_balancer(fleet, balancer)).collect();
     Ok(json!({"LoadBalancerDescriptions": page, "NextMarker": next.flatten()}))
 }
 
 /// Builds a `LoadBalancerDescription`. All elements are included, because clients fail on missing ones.
-fn told(fleet: &Known, balancer: &LoadBalancer) -> Value {
+fn describe_balancer(fleet: &FleetSnapshot, balancer: &LoadBalancer) -> Value {
     let name = fleet.dns_name(balancer);
     let listeners = balancer.listeners.iter();
     let listeners = listeners.map(|item| {
-        let default_policy = security::usual(balancer, item);
+        let default_policy = security::default_policy(balancer, item);
         let names: Vec<_> = item
             .policies
             .iter()
             .map(String::as_str)
             .chain(default_policy)
             .collect();
-        json!({"Listener": listener(item), "PolicyNames": names})
+        json!({"Listener": describe_listener(item), "PolicyNames": names})
     });
     let instances = fleet.instances(balancer).into_iter();
     let of_type = |policy_type: &'static str| {
@@ -131,7 +131,7 @@ fn told(fleet: &Known, balancer: &LoadBalancer) -> Value {
         "AvailabilityZones": balancer.availability_zones,
         "Subnets": balancer.subnets,
         "Instances": instances.map(|id| json!({"InstanceId": id})).collect::<Vec<_>>(),
-        "HealthCheck": attributes::health_check(&balancer.check()),
+        "HealthCheck": attributes::describe_health_check(&balancer.effective_health_check()),
         "SecurityGroups": balancer.security_groups,
         "CreatedTime": balancer.created_at,
         "Scheme": balancer.scheme.as_deref().unwrap_or("internet-facing"),
@@ -143,7 +143,7 @@ pub(super) fn arn(certificate: &str) -> String {
     format!("arn:aws:iam::000000000000:server-certificate/{certificate}")
 }
 
-fn listener(listener: &Listener) -> Value {
+fn describe_listener(listener: &Listener) -> Value {
     // Clients distinguish an absent certificate ID from an empty one.
     let certificate = listener
         .certificate
@@ -161,40 +161,40 @@ fn listener(listener: &Listener) -> Value {
     })
 }
 
-fn described_policies(form: &Form, fleet: &Known) -> Result<Value, Fault> {
+fn describe_policies(form: &Form, fleet: &FleetSnapshot) -> Result<Value, ElbError> {
     let available = match form.text("LoadBalancerName") {
         Some(name) => security::policies(find(fleet, name)?),
-        None => SECURITY_POLICIES.map(Policy::of_aws).into(),
+        None => SECURITY_POLICIES.map(Policy::predefined).into(),
     };
-    let names = form.texts("PolicyNames");
+    let names = form.strings("PolicyNames");
     let exists = |name: &&String| available.iter().any(|policy| policy.name == **name);
     if let Some(unknown) = names.iter().find(|name| !exists(name)) {
         return Err(policies::not_found(unknown));
     }
     let selected = available.iter();
     let selected = selected.filter(|policy| names.is_empty() || names.contains(&policy.name));
-    let descriptions = selected.map(policies::told).collect::<Vec<_>>();
+    let descriptions = selected.map(policies::describe_policy).collect::<Vec<_>>();
     Ok(json!({"PolicyDescriptions": descriptions}))
 }
 
-fn tags(form: &Form, fleet: &Known) -> Result<Value, Fault> {
-    let names = form.texts("LoadBalancerNames");
-    if names.is_empty() || names.len() > MAX_TAGGED {
-        let message = format!("LoadBalancerNames is to have 1 to {MAX_TAGGED} names");
-        return Err(Fault::invalid(message));
+fn describe_tags(form: &Form, fleet: &FleetSnapshot) -> Result<Value, ElbError> {
+    let names = form.strings("LoadBalancerNames");
+    if names.is_empty() || names.len() > MAX_DESCRIBE_TAGS_NAMES {
+        let message = format!("LoadBalancerNames is to have 1 to {MAX_DESCRIBE_TAGS_NAMES} names");
+        return Err(ElbError::invalid(message));
     }
     let descriptions = names.iter().map(|name| {
         let tags = find(fleet, name)?.tags.iter();
         let tags = tags.map(|(key, value)| json!({"Key": key, "Value": value}));
         Ok(json!({"LoadBalancerName": name, "Tags": tags.collect::<Vec<_>>()}))
     });
-    let descriptions = descriptions.collect::<Result<Vec<_>, Fault>>()?;
+    let descriptions = descriptions.collect::<Result<Vec<_>, ElbError>>()?;
     Ok(json!({"TagDescriptions": descriptions}))
 }
 
-pub(super) fn invalid_instance(id: &str) -> Fault {
+pub(super) fn invalid_instance(id: &str) -> ElbError {
     let truncated: String = id.chars().take(80).collect();
-    Fault::new(
+    ElbError::new(
         400,
         "InvalidInstance",
         format!("Could not find EC2 instance {truncated}."),

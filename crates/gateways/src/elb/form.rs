@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::str::FromStr;
 
-use super::answer::Fault;
+use super::response::ElbError;
 
 /// The parameters of a request, or those nested under a prefix.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
@@ -11,9 +11,9 @@ pub(super) struct Form(BTreeMap<String, String>);
 
 impl Form {
     /// Parses a query string and a form-encoded body. Body parameters take precedence.
-    pub(super) fn read(query: &str, body: &[u8]) -> Result<Self, Fault> {
+    pub(super) fn parse(query: &str, body: &[u8]) -> Result<Self, ElbError> {
         if std::str::from_utf8(body).is_err() {
-            return Err(Fault::invalid("the body is no form: it is not UTF-8"));
+            return Err(ElbError::invalid("the body is no form: it is not UTF-8"));
         }
         let pairs = form_urlencoded::parse(query.as_bytes()).chain(form_urlencoded::parse(body));
         let pairs = pairs.map(|(name, value)| (name.into_owned(), value.into_owned()));
@@ -27,27 +27,27 @@ impl Form {
     }
 
     /// Like [`Self::text`], but fails if the parameter is missing.
-    pub(super) fn required(&self, name: &str) -> Result<&str, Fault> {
+    pub(super) fn required(&self, name: &str) -> Result<&str, ElbError> {
         self.text(name)
-            .ok_or_else(|| Fault::invalid(format!("{name} is missing")))
+            .ok_or_else(|| ElbError::invalid(format!("{name} is missing")))
     }
 
     /// Parses `name` as a number or boolean. Returns `None` if the parameter is missing.
-    pub(super) fn value<T: FromStr>(&self, name: &str) -> Result<Option<T>, Fault> {
+    pub(super) fn value<T: FromStr>(&self, name: &str) -> Result<Option<T>, ElbError> {
         let Some(text) = self.text(name) else {
             return Ok(None);
         };
         let value = text.parse().ok();
         value
             .map(Some)
-            .ok_or_else(|| Fault::invalid(format!("{name}: {text:?} is not allowed")))
+            .ok_or_else(|| ElbError::invalid(format!("{name}: {text:?} is not allowed")))
     }
 
     /// Like [`Self::value`], but fails if the parameter is missing.
-    pub(super) fn required_value<T: FromStr>(&self, name: &str) -> Result<T, Fault> {
+    pub(super) fn required_value<T: FromStr>(&self, name: &str) -> Result<T, ElbError> {
         self.required(name)?;
         self.value(name)?
-            .ok_or_else(|| Fault::invalid(format!("{name} is missing")))
+            .ok_or_else(|| ElbError::invalid(format!("{name} is missing")))
     }
 
     /// Returns whether `name` or a parameter nested under it is present. An empty value, which encodes an empty list,
@@ -60,7 +60,7 @@ impl Form {
     }
 
     /// Returns the parameters under `name`, with that prefix removed.
-    pub(super) fn below(&self, name: &str) -> Self {
+    pub(super) fn nested(&self, name: &str) -> Self {
         let prefix = format!("{name}.");
         let nested = self
             .0
@@ -71,17 +71,17 @@ impl Form {
 
     /// Returns the members of a list of structures, in index order.
     pub(super) fn members(&self, name: &str) -> Vec<Self> {
-        let members = self.below(&format!("{name}.member"));
+        let members = self.nested(&format!("{name}.member"));
         members
             .indices()
             .iter()
-            .map(|index| members.below(&index.to_string()))
+            .map(|index| members.nested(&index.to_string()))
             .collect()
     }
 
     /// Returns the members of a list of strings, in index order.
-    pub(super) fn texts(&self, name: &str) -> Vec<String> {
-        let members = self.below(&format!("{name}.member"));
+    pub(super) fn strings(&self, name: &str) -> Vec<String> {
+        let members = self.nested(&format!("{name}.member"));
         let indices = members.indices().into_iter();
         let values = indices.filter_map(|index| members.text(&index.to_string()).map(str::to_owned));
         values.collect()
@@ -102,14 +102,14 @@ mod tests {
     fn list_members_are_sorted_numerically() {
         let form =
             "A.member.10=c&A.member.2=b&A.member.1=a&B=&L.member.1.Port=80&L.member.1.Name=x+y%20z";
-        let form = Form::read("Action=X", form.as_bytes()).unwrap();
-        assert_eq!(form.texts("A"), ["a", "b", "c"]);
-        assert!(form.has("B") && form.texts("B").is_empty());
+        let form = Form::parse("Action=X", form.as_bytes()).unwrap();
+        assert_eq!(form.strings("A"), ["a", "b", "c"]);
+        assert!(form.has("B") && form.strings("B").is_empty());
         assert_eq!(form.text("Action"), Some("X"));
         let listener = &form.members("L")[0];
         assert_eq!(listener.required_value::<u16>("Port").unwrap(), 80);
         assert_eq!(listener.text("Name"), Some("x y z"));
         assert!(listener.required_value::<u16>("Name").is_err());
-        assert!(Form::read("", b"\xff").is_err());
+        assert!(Form::parse("", b"\xff").is_err());
     }
 }

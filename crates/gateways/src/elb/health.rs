@@ -4,33 +4,33 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use hafleet_model::spec::LoadBalancer;
-use hafleet_query::{Asked, RowKind, ServerState, Wanted};
+use hafleet_query::{GatheredParts, RowKind, ServerState, PartRequest};
 use serde_json::{Value, json};
 
-use super::answer::Fault;
-use super::describe::{invalid_instance, named};
+use super::response::ElbError;
+use super::describe::{invalid_instance, requested_balancer};
 use super::form::Form;
-use super::instances::{ids, of_ec2};
-use super::{Elb, Known};
+use super::instances::{requested_ids, ec2_ids};
+use super::{Elb, FleetSnapshot};
 
 /// Returns the request for the statistics that each node must supply to determine instance health in `backends`.
-pub fn wanted(backends: BTreeSet<String>) -> Wanted {
-    let mut request = crate::lb_agent::wanted(backends);
+pub fn stats_request(backends: BTreeSet<String>) -> PartRequest {
+    let mut request = crate::lb_agent::stats_request(backends);
     if let Some(table) = &mut request.table {
-        table.columns.want("scur");
+        table.columns.insert("scur");
     }
     request
 }
 
 /// An ELB `InstanceState`: the state, reason code and description.
 #[derive(Debug, Clone, PartialEq, Eq)]
-struct State {
+struct InstanceHealth {
     state: &'static str,
     reason: &'static str,
     description: String,
 }
 
-impl State {
+impl InstanceHealth {
     fn new(state: &'static str, reason: &'static str, description: impl Into<String>) -> Self {
         Self {
             state,
@@ -39,36 +39,36 @@ impl State {
         }
     }
 
-    fn out(reason: &'static str, description: impl Into<String>) -> Self {
+    fn out_of_service(reason: &'static str, description: impl Into<String>) -> Self {
         Self::new("OutOfService", reason, description)
     }
 
     /// Returns the state of an instance that has not been confirmed healthy yet.
     fn registering() -> Self {
-        Self::out("ELB", "Instance registration is still in progress.")
+        Self::out_of_service("ELB", "Instance registration is still in progress.")
     }
 
     /// Returns the state of an instance that receives no new traffic but still has open connections.
-    fn leaving(description: &str) -> Self {
+    fn draining(description: &str) -> Self {
         Self::new("InService", "N/A", description)
     }
 
     /// Maps the HAProxy state of a registered instance.
-    fn of(server: ServerState) -> Self {
+    fn from_server_state(server: ServerState) -> Self {
         match server {
             ServerState::Up | ServerState::GoingDown | ServerState::Unchecked => {
                 Self::new("InService", "N/A", "N/A")
             }
-            ServerState::Down => Self::out(
+            ServerState::Down => Self::out_of_service(
                 "Instance",
                 "Instance has failed at least the UnhealthyThreshold number of health checks consecutively.",
             ),
-            ServerState::GoingUp => Self::out(
+            ServerState::GoingUp => Self::out_of_service(
                 "Instance",
                 "Instance has not passed the configured HealthyThreshold number of health checks consecutively.",
             ),
             ServerState::Untested => Self::registering(),
-            ServerState::Draining | ServerState::Stopping | ServerState::Maintenance => Self::out(
+            ServerState::Draining | ServerState::Stopping | ServerState::Maintenance => Self::out_of_service(
                 "ELB",
                 format!("Instance is {server} in HAProxy, by hand or by its own word."),
             ),
@@ -82,21 +82,21 @@ impl State {
 }
 
 /// The server statistics of one load balancer, gathered from all nodes.
-struct Seen<'a> {
+struct ServerStats<'a> {
     /// The state and connection count of each server, with one entry per node and backend.
     servers: BTreeMap<&'a str, Vec<(ServerState, u64)>>,
     /// The number of entries for a server that exists in every backend on every node.
-    full: usize,
+    expected_entries: usize,
     /// The reason that instance states cannot be determined, if any.
-    unknown: Option<String>,
+    unknown_reason: Option<String>,
 }
 
-impl<'a> Seen<'a> {
-    fn of(gathered: &'a Asked, backend_count: usize) -> Self {
+impl<'a> ServerStats<'a> {
+    fn new(gathered: &'a GatheredParts, backend_count: usize) -> Self {
         let mut servers = BTreeMap::<_, Vec<_>>::new();
         let tables = gathered.parts.iter().filter_map(|part| part.table.as_ref());
-        for row in tables.flat_map(|table| table.of(RowKind::Server)) {
-            let state = ServerState::of(row);
+        for row in tables.flat_map(|table| table.rows_of_kind(RowKind::Server)) {
+            let state = ServerState::from_row(row);
             let connections = row.field("scur").and_then(|count| count.parse().ok());
             let entry = (state, connections.unwrap_or_default());
             servers.entry(row.service()).or_default().push(entry);
@@ -112,8 +112,8 @@ impl<'a> Seen<'a> {
         };
         Self {
             servers,
-            full: gathered.parts.len() * backend_count,
-            unknown: unknown_reason,
+            expected_entries: gathered.parts.len() * backend_count,
+            unknown_reason,
         }
     }
 
@@ -131,30 +131,30 @@ impl<'a> Seen<'a> {
     }
 
     /// Returns the worst state of a registered instance across all nodes and backends.
-    fn state(&self, instance: &str) -> State {
+    fn state(&self, instance: &str) -> InstanceHealth {
         let servers = self.servers(instance);
         let is_reported = |state: &ServerState| servers.iter().any(|(reported, _)| reported == state);
         let mut worst_first = ServerState::ALL.into_iter().rev();
         match worst_first.find(|state| is_reported(state) && !is_serving(*state)) {
-            Some(state) => State::of(state),
-            None if servers.len() < self.full => State::registering(),
-            None => State::of(ServerState::Up),
+            Some(state) => InstanceHealth::from_server_state(state),
+            None if servers.len() < self.expected_entries => InstanceHealth::registering(),
+            None => InstanceHealth::from_server_state(ServerState::Up),
         }
     }
 }
 
 fn is_serving(state: ServerState) -> bool {
-    State::of(state).state == "InService"
+    InstanceHealth::from_server_state(state).state == "InService"
 }
 
 /// Returns whether `instance` is in a zone or subnet that was removed from `balancer`.
-fn is_off(fleet: &Known, balancer: &LoadBalancer, instance: &str) -> bool {
-    let mut endpoints = fleet.found(balancer);
-    endpoints.any(|endpoint| endpoint.name == instance && balancer.leaves_out(endpoint))
+fn is_excluded(fleet: &FleetSnapshot, balancer: &LoadBalancer, instance: &str) -> bool {
+    let mut endpoints = fleet.discovered(balancer);
+    endpoints.any(|endpoint| endpoint.name == instance && balancer.excludes(endpoint))
 }
 
 /// Explains why an instance is out of service, based on its EC2 state. Returns `None` if the instance is running.
-fn of_ec2_state(state: Option<&str>) -> Option<State> {
+fn from_ec2_state(state: Option<&str>) -> Option<InstanceHealth> {
     let name = match state {
         Some("running") => return None,
         Some("pending") => "pending",
@@ -163,24 +163,24 @@ fn of_ec2_state(state: Option<&str>) -> Option<State> {
         _ => "terminated",
     };
     let description = format!("Instance is in {name} state.");
-    Some(State::out("Instance", description))
+    Some(InstanceHealth::out_of_service("Instance", description))
 }
 
 /// Handles `DescribeInstanceHealth`.
-pub(super) async fn describe(agent: &dyn Elb, form: &Form, fleet: &Known) -> Result<Value, Fault> {
-    let balancer = named(form, fleet)?;
+pub(super) async fn describe(agent: &dyn Elb, form: &Form, fleet: &FleetSnapshot) -> Result<Value, ElbError> {
+    let balancer = requested_balancer(form, fleet)?;
     let listeners = balancer.listeners.iter();
     let backends: BTreeSet<_> = listeners
-        .map(|listener| balancer.backend(listener.port))
+        .map(|listener| balancer.backend_name(listener.port))
         .collect();
     let registered = fleet.instances(balancer);
-    let mut requested = ids(form)?;
+    let mut requested = requested_ids(form)?;
     if requested.is_empty() {
         requested.clone_from(&registered);
     }
     let backend_count = backends.len();
-    let gathered = agent.servers(backends).await;
-    let stats = Seen::of(&gathered, backend_count);
+    let gathered = agent.server_stats(backends).await;
+    let stats = ServerStats::new(&gathered, backend_count);
     let mut states = Vec::new();
     for id in requested {
         let is_registered = registered.contains(&id);
@@ -188,20 +188,20 @@ pub(super) async fn describe(agent: &dyn Elb, form: &Form, fleet: &Known) -> Res
         if !is_registered && !is_busy && !agent.was_registered(&balancer.name, &id) {
             return Err(invalid_instance(&id));
         }
-        let state = match &stats.unknown {
-            Some(reason) => State::new("Unknown", "ELB", reason.as_str()),
+        let state = match &stats.unknown_reason {
+            Some(reason) => InstanceHealth::new("Unknown", "ELB", reason.as_str()),
             None if !is_registered && is_busy => {
-                State::leaving("Instance deregistration currently in progress.")
+                InstanceHealth::draining("Instance deregistration currently in progress.")
             }
-            None if !is_registered => State::out(
+            None if !is_registered => InstanceHealth::out_of_service(
                 "ELB",
                 "Instance is not currently registered with the LoadBalancer.",
             ),
-            None if !is_off(fleet, balancer, &id) => stats.state(&id),
+            None if !is_excluded(fleet, balancer, &id) => stats.state(&id),
             None if is_busy => {
-                State::leaving("Disable Availability Zone is currently in progress.")
+                InstanceHealth::draining("Disable Availability Zone is currently in progress.")
             }
-            None => State::out(
+            None => InstanceHealth::out_of_service(
                 "ELB",
                 "Instance is in the EC2 Availability Zone for which LoadBalancer is not configured to route traffic to.",
             ),
@@ -210,15 +210,15 @@ pub(super) async fn describe(agent: &dyn Elb, form: &Form, fleet: &Known) -> Res
     }
     // EC2 may have a more specific reason for an instance being out of service.
     let unhealthy = states.iter().filter(|(id, state)| {
-        state.state == "OutOfService" && registered.contains(id) && !is_off(fleet, balancer, id)
+        state.state == "OutOfService" && registered.contains(id) && !is_excluded(fleet, balancer, id)
     });
-    let unhealthy = of_ec2(unhealthy.map(|(id, _)| id.clone()));
+    let unhealthy = ec2_ids(unhealthy.map(|(id, _)| id.clone()));
     if !unhealthy.is_empty()
         && let Some(ec2_states) = agent.instance_states(&unhealthy).await
     {
         for (id, state) in &mut states {
             let ec2_state = unhealthy.get(id).map(|id| ec2_states.get(id).map(String::as_str));
-            if let Some(explained) = ec2_state.and_then(of_ec2_state) {
+            if let Some(explained) = ec2_state.and_then(from_ec2_state) {
                 *state = explained;
             }
         }

@@ -2,7 +2,7 @@ use std::sync::Arc;
 
 use async_trait::async_trait;
 use hafleet_api::{Failure, v1};
-use hafleet_haproxy::elb::places::Known as Places;
+use hafleet_haproxy::elb::instances::AddressContext as Places;
 use hafleet_model::endpoints::Endpoint;
 use hafleet_model::secrets::{AccessKey, Confidential};
 use hafleet_model::spec::load;
@@ -23,18 +23,18 @@ load_balancers:
 ";
 
 /// An agent with fixed HAProxy statistics and EC2 instance states. If `ec2` is `None`, EC2 does not respond.
-struct Agent {
+struct MockAgent {
     rows: &'static str,
     ec2: Option<&'static [(&'static str, &'static str)]>,
 }
 
 #[async_trait]
-impl Elb for Agent {
-    fn key(&self, _: &str) -> Option<AccessKey> {
+impl Elb for MockAgent {
+    fn access_key(&self, _: &str) -> Option<AccessKey> {
         None
     }
 
-    fn known(&self) -> Result<Known, Failure> {
+    fn snapshot(&self) -> Result<FleetSnapshot, Failure> {
         let endpoint = |name: &str, zone: &str| Endpoint {
             name: name.to_owned(),
             address: [192, 0, 2, 1].into(),
@@ -48,7 +48,7 @@ impl Elb for Agent {
             endpoint("i-000000a6", "z1"),
             endpoint("i-000000b1", "z2"),
         ];
-        Ok(Known {
+        Ok(FleetSnapshot {
             revision: None,
             loaded: Arc::new(load(SPEC).unwrap()),
             endpoints: Arc::new(Endpoints {
@@ -57,11 +57,11 @@ impl Elb for Agent {
             }),
             certificates: BTreeSet::new(),
             address: String::new(),
-            outdated: Vec::new(),
+            outdated_nodes: Vec::new(),
         })
     }
 
-    async fn places(&self, _: &[LoadBalancer]) -> Places {
+    async fn address_context(&self, _: &[LoadBalancer]) -> Places {
         Places::default()
     }
 
@@ -96,7 +96,7 @@ impl Elb for Agent {
         Some(states.collect())
     }
 
-    async fn servers(&self, _: BTreeSet<String>) -> Asked {
+    async fn server_stats(&self, _: BTreeSet<String>) -> GatheredParts {
         let page = format!(
             "# pxname,svname,scur,status,weight,check_status,type,\n{}",
             self.rows
@@ -105,20 +105,20 @@ impl Elb for Agent {
             table: Some(Statistics::parse(&page).unwrap()),
             ..Part::default()
         };
-        Asked {
+        GatheredParts {
             parts: vec![part],
-            ..Asked::default()
+            ..GatheredParts::default()
         }
     }
 }
 
 /// Returns the state and description of `instances`, or of all registered instances if the list is empty.
-async fn told(agent: &Agent, instances: &[&str]) -> Result<Vec<String>, Fault> {
+async fn health(agent: &MockAgent, instances: &[&str]) -> Result<Vec<String>, ElbError> {
     let members = instances.iter().enumerate();
     let members = members.map(|(index, id)| format!("Instances.member.{}.InstanceId={id}&", index + 1));
     let form = format!("LoadBalancerName=shop&{}", members.collect::<String>());
-    let form = Form::read(&form, b"").unwrap();
-    let response = describe(agent, &form, &agent.known().unwrap()).await?;
+    let form = Form::parse(&form, b"").unwrap();
+    let response = describe(agent, &form, &agent.snapshot().unwrap()).await?;
     let states = response["InstanceStates"].as_array().unwrap().iter();
     let states = states.map(|state| {
         let text = |name: &str| state[name].as_str().unwrap().to_owned();
@@ -138,7 +138,7 @@ elb-shop-80,i-000000b2,0,MAINT,1,,2,
 
 #[tokio::test]
 async fn registered_instances_use_aws_states_and_descriptions() {
-    let mut agent = Agent {
+    let mut agent = MockAgent {
         rows: ROWS,
         ec2: None,
     };
@@ -147,13 +147,13 @@ async fn registered_instances_use_aws_states_and_descriptions() {
     let not_passed = "OutOfService Instance has not passed the configured HealthyThreshold number of health checks consecutively.";
     let zone_disabled = "OutOfService Instance is in the EC2 Availability Zone for which LoadBalancer is not configured to route traffic to.";
     let zone_draining = "InService Disable Availability Zone is currently in progress.";
-    let states = told(&agent, &[]).await.unwrap();
+    let states = health(&agent, &[]).await.unwrap();
     assert_eq!(
         states,
         ["InService N/A", failed, not_passed, registering, zone_disabled, zone_draining]
     );
     agent.ec2 = Some(&[("i-000000a2", "stopped"), ("i-000000a3", "running")]);
-    let states = told(&agent, &[]).await.unwrap();
+    let states = health(&agent, &[]).await.unwrap();
     let (stopped, terminated) = (
         "OutOfService Instance is in stopped state.",
         "OutOfService Instance is in terminated state.",
@@ -166,12 +166,12 @@ async fn registered_instances_use_aws_states_and_descriptions() {
 
 #[tokio::test]
 async fn deregistered_instances_stay_in_service_until_drained() {
-    let agent = Agent {
+    let agent = MockAgent {
         rows: ROWS,
         ec2: Some(&[]),
     };
     let deregistered = "OutOfService Instance is not currently registered with the LoadBalancer.";
-    let states = told(&agent, &["i-000000b1", "i-000000b2", "i-000000b3"]).await;
+    let states = health(&agent, &["i-000000b1", "i-000000b2", "i-000000b3"]).await;
     assert_eq!(
         states.unwrap(),
         [
@@ -180,6 +180,6 @@ async fn deregistered_instances_stay_in_service_until_drained() {
             deregistered
         ]
     );
-    let error = told(&agent, &["i-000000c1"]).await.unwrap_err();
+    let error = health(&agent, &["i-000000c1"]).await.unwrap_err();
     assert_eq!(error.code, "InvalidInstance");
 }

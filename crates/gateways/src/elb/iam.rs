@@ -6,28 +6,28 @@ use hafleet_model::spec::load_balancer::certificate_name;
 use jiff::Timestamp;
 use serde_json::{Value, json};
 
-use super::answer::Fault;
+use super::response::ElbError;
 use super::describe::arn;
 use super::form::Form;
-use super::{Elb, Known};
+use super::{Elb, FleetSnapshot};
 
 pub(super) const VERSION: &str = "2010-05-08";
 pub(super) const NAMESPACE: &str = "https://iam.amazonaws.com/doc/2010-05-08/";
 
 /// Handles an IAM action.
-pub(super) async fn answer(agent: &dyn Elb, action: &str, form: &Form) -> Result<Value, Fault> {
+pub(super) async fn handle(agent: &dyn Elb, action: &str, form: &Form) -> Result<Value, ElbError> {
     if action == "ListServerCertificates" {
-        let names = agent.known()?.certificates.into_iter();
-        let metadata_list: Vec<_> = names.map(|name| told(&name, None)).collect();
+        let names = agent.snapshot()?.certificates.into_iter();
+        let metadata_list: Vec<_> = names.map(|name| metadata(&name, None)).collect();
         return Ok(json!({"ServerCertificateMetadataList": metadata_list, "IsTruncated": false}));
     }
     let name = form.required("ServerCertificateName");
     match action {
         "UploadServerCertificate" => {
             let name = name?;
-            if agent.known()?.certificates.contains(name) {
+            if agent.snapshot()?.certificates.contains(name) {
                 let message = format!("The Server Certificate with name {name} already exists.");
-                return Err(Fault::new(409, "EntityAlreadyExists", message));
+                return Err(ElbError::new(409, "EntityAlreadyExists", message));
             }
             let parts = [
                 form.required("CertificateBody")?,
@@ -35,8 +35,8 @@ pub(super) async fn answer(agent: &dyn Elb, action: &str, form: &Form) -> Result
                 form.required("PrivateKey")?,
             ];
             let result = agent.put_certificate(name, parts.join("\n")).await;
-            result.map_err(|failure| refused(failure, "MalformedCertificate"))?;
-            Ok(json!({"ServerCertificateMetadata": told(name, Some(Timestamp::now()))}))
+            result.map_err(|failure| iam_error(failure, "MalformedCertificate"))?;
+            Ok(json!({"ServerCertificateMetadata": metadata(name, Some(Timestamp::now()))}))
         }
         "GetServerCertificate" => {
             let name = name?;
@@ -45,31 +45,31 @@ pub(super) async fn answer(agent: &dyn Elb, action: &str, form: &Form) -> Result
             let body = blocks.next().unwrap_or_default();
             let chain = blocks.collect::<Vec<_>>().join("\n");
             Ok(json!({"ServerCertificate": {
-                "ServerCertificateMetadata": told(name, None),
+                "ServerCertificateMetadata": metadata(name, None),
                 "CertificateBody": body,
                 "CertificateChain": Some(chain).filter(|chain| !chain.is_empty()),
             }}))
         }
         "DeleteServerCertificate" => {
             let name = name?;
-            let fleet = agent.known()?;
+            let fleet = agent.snapshot()?;
             if !fleet.certificates.contains(name) {
                 return Err(not_found(name));
             }
             let result = agent.remove_certificate(name).await;
-            result.map_err(|failure| in_use(&fleet, name, refused(failure, "DeleteConflict")))?;
+            result.map_err(|failure| explain_conflict(&fleet, name, iam_error(failure, "DeleteConflict")))?;
             Ok(json!({}))
         }
         _ => {
             let message = "of IAM there are UploadServerCertificate, GetServerCertificate, ListServerCertificates and DeleteServerCertificate here";
-            Err(Fault::new(400, "InvalidAction", message))
+            Err(ElbError::new(400, "InvalidAction", message))
         }
     }
 }
 
-fn not_found(name: &str) -> Fault {
+fn not_found(name: &str) -> ElbError {
     let message = format!("The Server Certificate with name {name} cannot be found.");
-    Fault::new(404, "NoSuchEntity", message)
+    ElbError::new(404, "NoSuchEntity", message)
 }
 
 /// Returns the certificate blocks in `pem`, skipping the private key.
@@ -84,14 +84,14 @@ fn certificates(pem: &str) -> impl Iterator<Item = &str> {
 
 /// Rewrites a `DeleteConflict` to name the load balancer that uses the certificate. Terraform matches this wording and
 /// retries.
-fn in_use(fleet: &Known, name: &str, error: Fault) -> Fault {
+fn explain_conflict(fleet: &FleetSnapshot, name: &str, error: ElbError) -> ElbError {
     let mut balancers = fleet.spec().load_balancers.iter();
     let balancer = balancers.find(|balancer| {
         let mut used = balancer.listeners.iter().flat_map(|listener| &listener.certificate);
         used.any(|used| certificate_name(used) == name)
     });
     match balancer {
-        Some(balancer) if error.code == "DeleteConflict" => Fault::new(
+        Some(balancer) if error.code == "DeleteConflict" => ElbError::new(
             409,
             error.code,
             format!(
@@ -104,18 +104,18 @@ fn in_use(fleet: &Known, name: &str, error: Fault) -> Fault {
 }
 
 /// Converts `failure` to an IAM error. Errors caused by the request get `code`; others keep their ELB code.
-fn refused(failure: Failure, code: &'static str) -> Fault {
-    let error = Fault::from(failure);
+fn iam_error(failure: Failure, code: &'static str) -> ElbError {
+    let error = ElbError::from(failure);
     match error.code {
         "InvalidConfigurationRequest" | "ValidationError" => {
             let status = if code == "DeleteConflict" { 409 } else { 400 };
-            Fault::new(status, code, error.message)
+            ElbError::new(status, code, error.message)
         }
         _ => error,
     }
 }
 
-fn told(name: &str, uploaded: Option<Timestamp>) -> Value {
+fn metadata(name: &str, uploaded: Option<Timestamp>) -> Value {
     let id: String = Digest::of(name.as_bytes())
         .to_string()
         .chars()

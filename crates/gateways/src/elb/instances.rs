@@ -2,20 +2,20 @@
 
 use std::collections::BTreeSet;
 
-use hafleet_haproxy::elb::places::{Known as Places, PlaceFault, misplaced};
+use hafleet_haproxy::elb::instances::{AddressContext as Places, InstanceAddressError, invalid_instances};
 use hafleet_model::Spec;
 use hafleet_model::spec::LoadBalancer;
 use hafleet_model::spec::load_balancer::Instance;
 use serde_json::{Value, json};
 
-use super::answer::Fault;
-use super::change::{add, most, remove};
-use super::describe::{invalid_instance, named};
+use super::response::ElbError;
+use super::change::{add_unique, account_limit, remove_all};
+use super::describe::{invalid_instance, requested_balancer};
 use super::form::Form;
-use super::{Elb, Known};
+use super::{Elb, FleetSnapshot};
 
 /// Returns the instance IDs in the request.
-pub(super) fn ids(form: &Form) -> Result<Vec<String>, Fault> {
+pub(super) fn requested_ids(form: &Form) -> Result<Vec<String>, ElbError> {
     let members = form.members("Instances");
     let ids = members
         .iter()
@@ -24,18 +24,18 @@ pub(super) fn ids(form: &Form) -> Result<Vec<String>, Fault> {
 }
 
 /// Keeps only EC2 instance IDs, dropping IP addresses and names.
-pub(super) fn of_ec2(ids: impl IntoIterator<Item = String>) -> BTreeSet<String> {
+pub(super) fn ec2_ids(ids: impl IntoIterator<Item = String>) -> BTreeSet<String> {
     let ids = ids.into_iter();
-    ids.filter(|id| matches!(Instance::read(id), Some(Instance::Ec2(_))))
+    ids.filter(|id| matches!(Instance::parse(id), Some(Instance::Ec2(_))))
         .collect()
 }
 
 /// Checks that the instances being registered exist in EC2. If EC2 does not respond, they are accepted: the load
 /// balancer's discovery sources then fail too, which `hafleet status` reports.
-pub(super) async fn expect_known(agent: &dyn Elb, fleet: &Known, form: &Form) -> Result<(), Fault> {
-    let existing = fleet.instances(named(form, fleet)?);
-    let new = ids(form)?.into_iter().filter(|id| !existing.contains(id));
-    let new = of_ec2(new);
+pub(super) async fn check_exist_in_ec2(agent: &dyn Elb, fleet: &FleetSnapshot, form: &Form) -> Result<(), ElbError> {
+    let existing = fleet.instances(requested_balancer(form, fleet)?);
+    let new = requested_ids(form)?.into_iter().filter(|id| !existing.contains(id));
+    let new = ec2_ids(new);
     if new.is_empty() {
         return Ok(());
     }
@@ -48,7 +48,7 @@ pub(super) async fn expect_known(agent: &dyn Elb, fleet: &Known, form: &Form) ->
     }
 }
 
-fn registered(balancer: &LoadBalancer, fleet: &Known) -> Value {
+fn describe_instances(balancer: &LoadBalancer, fleet: &FleetSnapshot) -> Value {
     let instances = fleet.instances(balancer).into_iter();
     let instances = instances.map(|id| json!({"InstanceId": id}));
     json!({"Instances": instances.collect::<Vec<_>>()})
@@ -56,12 +56,12 @@ fn registered(balancer: &LoadBalancer, fleet: &Known) -> Value {
 
 pub(super) fn register(
     form: &Form,
-    fleet: &Known,
+    fleet: &FleetSnapshot,
     balancer: &mut LoadBalancer,
-) -> Result<Value, Fault> {
-    let mut ids = ids(form)?;
+) -> Result<Value, ElbError> {
+    let mut ids = requested_ids(form)?;
     for id in &ids {
-        let is_valid = match Instance::read(id) {
+        let is_valid = match Instance::parse(id) {
             Some(Instance::Ec2(_) | Instance::Address(_)) => true,
             Some(Instance::Named(name)) => fleet.has_server(name),
             None => false,
@@ -72,110 +72,110 @@ pub(super) fn register(
     }
     // A restored member of the Auto Scaling group is not listed explicitly, so that it is removed when it leaves the
     // group.
-    let group = fleet.of_group(balancer);
+    let group = fleet.group_instances(balancer);
     let excluded = std::mem::take(&mut balancer.except_instances);
     let (restored, excluded) = excluded.into_iter().partition(|id| ids.contains(id));
     let restored: Vec<String> = restored;
     balancer.except_instances = excluded;
     ids.retain(|id| !(restored.contains(id) && group.contains(id)));
-    add(&mut balancer.instances, ids);
-    if balancer.instances.len() > most("classic-registered-instances") {
-        return Err(Fault::configuration(
+    add_unique(&mut balancer.instances, ids);
+    if balancer.instances.len() > account_limit("classic-registered-instances") {
+        return Err(ElbError::invalid_configuration(
             "there are as many instances as a load balancer may have",
         ));
     }
-    Ok(registered(balancer, fleet))
+    Ok(describe_instances(balancer, fleet))
 }
 
 pub(super) fn deregister(
     form: &Form,
-    fleet: &Known,
+    fleet: &FleetSnapshot,
     balancer: &mut LoadBalancer,
-) -> Result<Value, Fault> {
-    let ids = ids(form)?;
-    remove(&mut balancer.instances, &ids);
+) -> Result<Value, ElbError> {
+    let ids = requested_ids(form)?;
+    remove_all(&mut balancer.instances, &ids);
     // The instance may also belong to the Auto Scaling group, which discovery cannot rule out, so exclude it
     // explicitly.
-    let discovered = fleet.found(balancer).map(|endpoint| &endpoint.name);
+    let discovered = fleet.discovered(balancer).map(|endpoint| &endpoint.name);
     let discovered = discovered.filter(|_| balancer.auto_scaling_group.is_some());
     let discovered: BTreeSet<_> = discovered.collect();
     let newly_excluded = ids.into_iter().filter(|id| discovered.contains(id)).collect();
     // Drop the exclusions of instances that are no longer discovered.
     balancer.except_instances.retain(|id| discovered.contains(id));
-    add(&mut balancer.except_instances, newly_excluded);
-    Ok(registered(balancer, fleet))
+    add_unique(&mut balancer.except_instances, newly_excluded);
+    Ok(describe_instances(balancer, fleet))
 }
 
 pub(super) fn attach_subnets(
     form: &Form,
-    _: &Known,
+    _: &FleetSnapshot,
     balancer: &mut LoadBalancer,
-) -> Result<Value, Fault> {
-    let subnets = form.texts("Subnets");
-    remove(&mut balancer.except_subnets, &subnets);
-    add(&mut balancer.subnets, subnets);
+) -> Result<Value, ElbError> {
+    let subnets = form.strings("Subnets");
+    remove_all(&mut balancer.except_subnets, &subnets);
+    add_unique(&mut balancer.subnets, subnets);
     Ok(json!({"Subnets": balancer.subnets}))
 }
 
 pub(super) fn detach_subnets(
     form: &Form,
-    _: &Known,
+    _: &FleetSnapshot,
     balancer: &mut LoadBalancer,
-) -> Result<Value, Fault> {
-    let subnets = form.texts("Subnets");
-    remove(&mut balancer.subnets, &subnets);
-    add(&mut balancer.except_subnets, subnets);
+) -> Result<Value, ElbError> {
+    let subnets = form.strings("Subnets");
+    remove_all(&mut balancer.subnets, &subnets);
+    add_unique(&mut balancer.except_subnets, subnets);
     Ok(json!({"Subnets": balancer.subnets}))
 }
 
 pub(super) fn enable_zones(
     form: &Form,
-    _: &Known,
+    _: &FleetSnapshot,
     balancer: &mut LoadBalancer,
-) -> Result<Value, Fault> {
-    let zones = form.texts("AvailabilityZones");
-    remove(&mut balancer.except_zones, &zones);
-    add(&mut balancer.availability_zones, zones);
+) -> Result<Value, ElbError> {
+    let zones = form.strings("AvailabilityZones");
+    remove_all(&mut balancer.except_zones, &zones);
+    add_unique(&mut balancer.availability_zones, zones);
     Ok(json!({"AvailabilityZones": balancer.availability_zones}))
 }
 
 pub(super) fn disable_zones(
     form: &Form,
-    _: &Known,
+    _: &FleetSnapshot,
     balancer: &mut LoadBalancer,
-) -> Result<Value, Fault> {
-    let zones = form.texts("AvailabilityZones");
+) -> Result<Value, ElbError> {
+    let zones = form.strings("AvailabilityZones");
     let had_zones = !balancer.availability_zones.is_empty();
-    remove(&mut balancer.availability_zones, &zones);
+    remove_all(&mut balancer.availability_zones, &zones);
     if had_zones && balancer.availability_zones.is_empty() {
-        return Err(Fault::configuration(
+        return Err(ElbError::invalid_configuration(
             "a load balancer has at least one zone: enable another one first",
         ));
     }
-    add(&mut balancer.except_zones, zones);
+    add_unique(&mut balancer.except_zones, zones);
     Ok(json!({"AvailabilityZones": balancer.availability_zones}))
 }
 
 /// Rejects a change that points an instance at a forbidden address or port, or that adds a listener on an agent's port.
 /// Existing violations do not block other changes.
-pub(super) fn expect_places(
-    fleet: &Known,
+pub(super) fn check_addresses(
+    fleet: &FleetSnapshot,
     addresses: &Places,
     balancers: Vec<LoadBalancer>,
-) -> Result<(), Fault> {
+) -> Result<(), ElbError> {
     let ports = |balancers: &[LoadBalancer]| -> BTreeSet<u16> {
         let listeners = balancers.iter().flat_map(|balancer| &balancer.listeners);
         listeners.map(|listener| listener.port).collect()
     };
     let (old_ports, new_ports) = (ports(&fleet.spec().load_balancers), ports(&balancers));
     for port in new_ports.difference(&old_ports) {
-        if let Some(node) = addresses.agents.listening(*port) {
+        if let Some(node) = addresses.agents.node_on_port(*port) {
             let message =
                 format!("port {port} is in use: the agent of {node} listens there. Take another");
-            return Err(Fault::configuration(message));
+            return Err(ElbError::invalid_configuration(message));
         }
     }
-    let violations = |spec: &Spec| misplaced(spec, &fleet.endpoints, addresses);
+    let violations = |spec: &Spec| invalid_instances(spec, &fleet.endpoints, addresses);
     let before = violations(fleet.spec());
     let after = violations(&Spec {
         load_balancers: balancers,
@@ -184,9 +184,9 @@ pub(super) fn expect_places(
     // An unresolved hostname receives no traffic, so it is allowed.
     let mut new_violations = after
         .iter()
-        .filter(|item| item.fault != PlaceFault::Unknown && !before.contains(item));
+        .filter(|item| item.error != InstanceAddressError::Unresolved && !before.contains(item));
     match new_violations.next() {
-        Some(violation) => Err(Fault::new(400, "InvalidInstance", violation.to_string())),
+        Some(violation) => Err(ElbError::new(400, "InvalidInstance", violation.to_string())),
         None => Ok(()),
     }
 }

@@ -6,17 +6,17 @@ use hafleet_model::spec::load_balancer::{
 };
 use serde_json::{Value, json};
 
-use super::Known;
-use super::answer::Fault;
-use super::change::at_port;
+use super::FleetSnapshot;
+use super::response::ElbError;
+use super::change::requested_listener;
 use super::form::Form;
 use super::{policies, security};
 
 pub(super) fn create_app_cookie(
     form: &Form,
-    _: &Known,
+    _: &FleetSnapshot,
     balancer: &mut LoadBalancer,
-) -> Result<Value, Fault> {
+) -> Result<Value, ElbError> {
     let cookie = form.required("CookieName")?;
     add_policy(
         form,
@@ -28,9 +28,9 @@ pub(super) fn create_app_cookie(
 
 pub(super) fn create_lb_cookie(
     form: &Form,
-    _: &Known,
+    _: &FleetSnapshot,
     balancer: &mut LoadBalancer,
-) -> Result<Value, Fault> {
+) -> Result<Value, ElbError> {
     let period = form
         .value::<u64>("CookieExpirationPeriod")?
         .unwrap_or_default();
@@ -43,19 +43,19 @@ pub(super) fn create_lb_cookie(
     )
 }
 
-pub(super) fn create(form: &Form, _: &Known, balancer: &mut LoadBalancer) -> Result<Value, Fault> {
+pub(super) fn create(form: &Form, _: &FleetSnapshot, balancer: &mut LoadBalancer) -> Result<Value, ElbError> {
     let policy_type = form.required("PolicyTypeName")?;
     if !policies::is_type(policy_type) {
-        return Err(policies::no_type(policy_type));
+        return Err(policies::type_not_found(policy_type));
     }
     let members = form.members("PolicyAttributes");
     let attributes = members.iter().map(|member| {
         let name = member.required("AttributeName")?;
         Ok((name, member.text("AttributeValue").unwrap_or_default()))
     });
-    let attributes = attributes.collect::<Result<Vec<_>, Fault>>()?;
+    let attributes = attributes.collect::<Result<Vec<_>, ElbError>>()?;
     if policy_type == Policy::SSL_NEGOTIATION {
-        security::expect_known(&attributes)?;
+        security::validate_attributes(&attributes)?;
     }
     add_policy(form, balancer, policy_type, attributes)
 }
@@ -65,7 +65,7 @@ fn add_policy(
     balancer: &mut LoadBalancer,
     policy_type: &str,
     attributes: Vec<(&str, &str)>,
-) -> Result<Value, Fault> {
+) -> Result<Value, ElbError> {
     let attributes = attributes.into_iter().map(|(name, value)| PolicyAttribute {
         name: name.to_owned(),
         value: value.to_owned(),
@@ -82,21 +82,21 @@ fn add_policy(
                 "Policy {} exists already, with other attributes",
                 policy.name
             );
-            return Err(Fault::new(400, "DuplicatePolicyName", message));
+            return Err(ElbError::new(400, "DuplicatePolicyName", message));
         }
         None => balancer.policies.push(policy),
     }
     Ok(json!({}))
 }
 
-pub(super) fn delete(form: &Form, _: &Known, balancer: &mut LoadBalancer) -> Result<Value, Fault> {
+pub(super) fn delete(form: &Form, _: &FleetSnapshot, balancer: &mut LoadBalancer) -> Result<Value, ElbError> {
     let name = form.required("PolicyName")?.to_owned();
     let listeners = balancer.listeners.iter().map(|listener| &listener.policies);
     let instance_ports = balancer.instance_policies.iter().map(|entry| &entry.policies);
     if listeners.chain(instance_ports).any(|names| names.contains(&name)) {
         let message =
             format!("Policy {name} is in use: take it from its listener or instance port first");
-        return Err(Fault::configuration(message));
+        return Err(ElbError::invalid_configuration(message));
     }
     balancer.policies.retain(|policy| policy.name != name);
     Ok(json!({}))
@@ -104,11 +104,11 @@ pub(super) fn delete(form: &Form, _: &Known, balancer: &mut LoadBalancer) -> Res
 
 /// Returns the request's `PolicyNames` after checking that `balancer` has each policy. Predefined security policies are
 /// added on first use.
-fn named_policies(form: &Form, balancer: &mut LoadBalancer) -> Result<Vec<String>, Fault> {
-    let names = form.texts("PolicyNames");
+fn requested_policies(form: &Form, balancer: &mut LoadBalancer) -> Result<Vec<String>, ElbError> {
+    let names = form.strings("PolicyNames");
     for name in &names {
         if SECURITY_POLICIES.contains(&name.as_str()) && balancer.policy(name).is_none() {
-            balancer.policies.push(Policy::of_aws(name));
+            balancer.policies.push(Policy::predefined(name));
         }
     }
     match names.iter().find(|name| balancer.policy(name).is_none()) {
@@ -117,35 +117,35 @@ fn named_policies(form: &Form, balancer: &mut LoadBalancer) -> Result<Vec<String
     }
 }
 
-pub(super) fn set_of_listener(
+pub(super) fn set_for_listener(
     form: &Form,
-    _: &Known,
+    _: &FleetSnapshot,
     balancer: &mut LoadBalancer,
-) -> Result<Value, Fault> {
-    at_port(form, balancer)?;
-    let names = named_policies(form, balancer)?;
+) -> Result<Value, ElbError> {
+    requested_listener(form, balancer)?;
+    let names = requested_policies(form, balancer)?;
     let sticky = names.iter().filter_map(|name| balancer.policy(name));
     let cookies = [Policy::APP_COOKIE, Policy::LB_COOKIE];
     let sticky = sticky.filter(|policy| cookies.contains(&policy.policy_type.as_str()));
     if sticky.count() > 1 {
-        return Err(Fault::configuration("a listener can follow one cookie"));
+        return Err(ElbError::invalid_configuration("a listener can follow one cookie"));
     }
     // Ansible also sets stickiness policies on TCP listeners, so they are accepted there and have no effect.
-    at_port(form, balancer)?.policies = names;
+    requested_listener(form, balancer)?.policies = names;
     Ok(json!({}))
 }
 
-pub(super) fn set_of_instances(
+pub(super) fn set_for_instance_port(
     form: &Form,
-    _: &Known,
+    _: &FleetSnapshot,
     balancer: &mut LoadBalancer,
-) -> Result<Value, Fault> {
+) -> Result<Value, ElbError> {
     let port = form.required_value("InstancePort")?;
-    let policies = named_policies(form, balancer)?;
+    let policies = requested_policies(form, balancer)?;
     let mut selected = policies.iter().filter_map(|name| balancer.policy(name));
     if selected.any(|policy| policy.policy_type == policies::AUTHENTICATION) {
         let message = "HAProxy cannot compare the public keys of instances; have backends of the spec check certificates (`tls: {ca: …}`)";
-        return Err(Fault::configuration(message));
+        return Err(ElbError::invalid_configuration(message));
     }
     balancer
         .instance_policies

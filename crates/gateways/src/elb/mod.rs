@@ -14,7 +14,7 @@
 //! spec history and the audit log.
 
 mod access_log;
-mod answer;
+mod response;
 mod attributes;
 mod change;
 mod describe;
@@ -37,15 +37,15 @@ use async_trait::async_trait;
 use axum::Router;
 use axum::body::Body;
 use axum::extract::{Extension, Request, State};
-use hafleet_api::gate::{Gate, Note};
+use hafleet_api::gate::{Gate, AuditContext};
 use hafleet_api::{Failure, access, v1};
-use hafleet_haproxy::elb::places::Known as Places;
-use hafleet_identity::{Caller, Visitor, Visitors, certificate};
+use hafleet_haproxy::elb::instances::AddressContext as Places;
+use hafleet_identity::{Caller, HttpPeer, HttpIncoming, certificate};
 use hafleet_model::endpoints::Endpoint;
 use hafleet_model::secrets::{AccessKey, Confidential};
 use hafleet_model::spec::{LoadBalancer, LoadedSpec};
 use hafleet_model::{Endpoints, Revision, Spec};
-use hafleet_query::Asked;
+use hafleet_query::GatheredParts;
 use http::Response;
 use jiff::Timestamp;
 use rustls_pki_types::CertificateDer;
@@ -53,16 +53,16 @@ use rustls_pki_types::pem::PemObject as _;
 use tokio_util::sync::CancellationToken;
 
 pub use access_log::AccessLogs;
-use answer::{Answer, Fault};
+use response::{ElbResponse, ElbError};
 use form::Form;
-pub use health::wanted;
+pub use health::stats_request;
 pub use settings::Settings;
-use signature::Signed;
+use signature::RequestSignature;
 
 /// Maximum size of a request body, in bytes.
 const MAX_BODY_LEN: usize = 1024 * 1024;
 /// Maximum number of attempts at a change that conflicts with concurrent writes.
-const ATTEMPTS: u32 = 20;
+const MAX_ATTEMPTS: u32 = 20;
 /// The supported ELB API version.
 const VERSION: &str = "2012-06-01";
 
@@ -70,16 +70,16 @@ const VERSION: &str = "2012-06-01";
 #[async_trait]
 pub trait Elb: Send + Sync + 'static {
     /// Looks up an access key by its ID.
-    fn key(&self, id: &str) -> Option<AccessKey>;
+    fn access_key(&self, id: &str) -> Option<AccessKey>;
 
     /// Returns a snapshot of the fleet's current state.
     ///
     /// # Errors
     /// Fails if this node cannot read the latest spec.
-    fn known(&self) -> Result<Known, Failure>;
+    fn snapshot(&self) -> Result<FleetSnapshot, Failure>;
 
     /// Returns the agents' addresses and the resolved hostnames, including those in `balancers`.
-    async fn places(&self, balancers: &[LoadBalancer]) -> Places;
+    async fn address_context(&self, balancers: &[LoadBalancer]) -> Places;
 
     /// Applies `edits` to revision `base` of the spec on behalf of the caller, and waits until this node has the new
     /// revision. Returns `false`, without writing, if another write replaced `base` first.
@@ -116,12 +116,12 @@ pub trait Elb: Send + Sync + 'static {
     async fn instance_states(&self, ids: &BTreeSet<String>) -> Option<BTreeMap<String, String>>;
 
     /// Gathers the statistics that [`stats_request`] selects from all nodes.
-    async fn servers(&self, backends: BTreeSet<String>) -> Asked;
+    async fn server_stats(&self, backends: BTreeSet<String>) -> GatheredParts;
 }
 
 /// The fleet state from which a request is served.
 #[derive(Debug, Clone)]
-pub struct Known {
+pub struct FleetSnapshot {
     /// The spec's revision, or `None` if the fleet has no spec yet.
     pub revision: Option<Revision>,
     pub loaded: Arc<LoadedSpec>,
@@ -131,10 +131,10 @@ pub struct Known {
     /// The `DNSName` of load balancers for which the spec publishes no DNS record.
     pub address: String,
     /// Live nodes whose agents are too old to accept the `except_*` fields of a load balancer.
-    pub outdated: Vec<String>,
+    pub outdated_nodes: Vec<String>,
 }
 
-impl Known {
+impl FleetSnapshot {
     fn spec(&self) -> &Spec {
         &self.loaded.spec
     }
@@ -156,27 +156,27 @@ impl Known {
     }
 
     /// Returns the discovered endpoints of `balancer`, repeated for each of its listeners.
-    fn found(&self, balancer: &LoadBalancer) -> impl Iterator<Item = &Endpoint> {
+    fn discovered(&self, balancer: &LoadBalancer) -> impl Iterator<Item = &Endpoint> {
         let listeners = balancer.listeners.iter();
-        let backends = listeners.map(|listener| balancer.backend(listener.port));
+        let backends = listeners.map(|listener| balancer.backend_name(listener.port));
         let backends = backends.collect::<Vec<_>>().into_iter();
-        backends.flat_map(|backend| self.endpoints.of(&backend))
+        backends.flat_map(|backend| self.endpoints.for_backend(&backend))
     }
 
     /// Returns the instances in the Auto Scaling group of `balancer`, including deregistered ones.
-    fn of_group(&self, balancer: &LoadBalancer) -> BTreeSet<String> {
+    fn group_instances(&self, balancer: &LoadBalancer) -> BTreeSet<String> {
         let group = balancer.auto_scaling_group.as_ref();
         let Some(source) = group.map(|group| format!(" asg={group}")) else {
             return BTreeSet::new();
         };
-        let endpoints = self.found(balancer);
+        let endpoints = self.discovered(balancer);
         let endpoints = endpoints.filter(|endpoint| endpoint.source.contains(&source));
         endpoints.map(|endpoint| endpoint.name.clone()).collect()
     }
 
     /// Returns the IDs of the instances registered with `balancer`, without duplicates.
     fn instances(&self, balancer: &LoadBalancer) -> Vec<String> {
-        let group = self.of_group(balancer);
+        let group = self.group_instances(balancer);
         let is_excluded = |id: &String| balancer.except_instances.contains(id);
         let ids = balancer.instances.iter().cloned().chain(group);
         let mut unique = BTreeSet::new();
@@ -188,9 +188,9 @@ impl Known {
 struct Shared {
     agent: Arc<dyn Elb>,
     gate: Gate,
-    body_deadline: Duration,
+    body_timeout: Duration,
     /// Serializes changes made through this node, so that they do not conflict with each other.
-    turn: tokio::sync::Mutex<()>,
+    write_lock: tokio::sync::Mutex<()>,
 }
 
 impl fmt::Debug for Shared {
@@ -201,7 +201,7 @@ impl fmt::Debug for Shared {
 
 /// Serves the ELB API until `stop` is cancelled. `body_timeout` limits the time to receive a request body.
 pub async fn serve(
-    incoming: Visitors,
+    incoming: HttpIncoming,
     agent: Arc<dyn Elb>,
     gate: Gate,
     body_timeout: Duration,
@@ -210,20 +210,20 @@ pub async fn serve(
     let shared = Arc::new(Shared {
         agent,
         gate,
-        body_deadline: body_timeout,
-        turn: tokio::sync::Mutex::default(),
+        body_timeout,
+        write_lock: tokio::sync::Mutex::default(),
     });
-    let router = Router::new().fallback(answer).with_state(shared);
+    let router = Router::new().fallback(handle).with_state(shared);
     hafleet_api::http::serve(incoming, router, stop).await;
 }
 
-async fn answer(
+async fn handle(
     State(shared): State<Arc<Shared>>,
-    Extension(peer): Extension<Visitor>,
+    Extension(peer): Extension<HttpPeer>,
     request: Request,
 ) -> Response<Body> {
-    let result = shared.answer(&peer, request).await;
-    result.map_or_else(Fault::response, Answer::response)
+    let result = shared.handle(&peer, request).await;
+    result.map_or_else(ElbError::into_http, ElbResponse::into_http)
 }
 
 /// Returns the action and the name of its target, for the audit log and the spec history.
@@ -238,21 +238,21 @@ fn subject(action: &str, form: &Form) -> String {
 }
 
 impl Shared {
-    async fn answer(&self, peer: &Visitor, request: Request) -> Result<Answer, Fault> {
+    async fn handle(&self, peer: &HttpPeer, request: Request) -> Result<ElbResponse, ElbError> {
         let (head, body) = request.into_parts();
         let body = axum::body::to_bytes(body, MAX_BODY_LEN);
-        let body = tokio::time::timeout(self.body_deadline, body).await;
+        let body = tokio::time::timeout(self.body_timeout, body).await;
         let body = body
             .ok()
             .and_then(Result::ok)
-            .ok_or_else(|| Fault::invalid("the body is too long, or did not arrive in time"))?;
-        let caller = self.caller(peer, &head, &body)?;
-        let form = Form::read(head.uri.query().unwrap_or_default(), &body)?;
+            .ok_or_else(|| ElbError::invalid("the body is too long, or did not arrive in time"))?;
+        let caller = self.authenticate(peer, &head, &body)?;
+        let form = Form::parse(head.uri.query().unwrap_or_default(), &body)?;
         let action = form.required("Action")?.to_owned();
         let version = form.text("Version").unwrap_or(VERSION);
         let is_iam = version == iam::VERSION;
         if version != VERSION && !is_iam {
-            return Err(Fault::new(
+            return Err(ElbError::new(
                 400,
                 "InvalidAction",
                 format!(
@@ -266,21 +266,21 @@ impl Shared {
             true => access::ELB_DESCRIBE,
             false => access::ELB_CHANGE,
         };
-        self.gate.admit_to(&caller, method)?;
-        let audit = Note::default();
-        audit.about(subject(&action, &form));
+        self.gate.authorize(&caller, method)?;
+        let audit = AuditContext::default();
+        audit.set_subject(subject(&action, &form));
         let dispatch = async {
             Ok(match is_read_only {
-                _ if is_iam => iam::answer(&*self.agent, &action, &form).await,
+                _ if is_iam => iam::handle(&*self.agent, &action, &form).await,
                 true => self.describe(&action, &form).await,
                 false => self.change(&action, &form).await,
             })
         };
-        let result = self.gate.note(caller, method, &audit, dispatch).await??;
-        Ok(Answer {
+        let result = self.gate.run_audited(caller, method, &audit, dispatch).await??;
+        Ok(ElbResponse {
             namespace: match is_iam {
                 true => iam::NAMESPACE,
-                false => answer::NAMESPACE,
+                false => response::NAMESPACE,
             },
             action,
             result,
@@ -288,41 +288,41 @@ impl Shared {
     }
 
     /// Verifies the request's signature and returns the user who owns the access key.
-    fn caller(
+    fn authenticate(
         &self,
-        peer: &Visitor,
+        peer: &HttpPeer,
         head: &http::request::Parts,
         body: &[u8],
-    ) -> Result<Caller, Fault> {
-        let signature = Signed::read(head)?;
-        let reject = |error: Fault| {
+    ) -> Result<Caller, ElbError> {
+        let signature = RequestSignature::parse(head)?;
+        let reject = |error: ElbError| {
             self.gate
-                .turned_away(peer.remote, head.uri.path(), &error.message);
+                .record_rejection(peer.remote, head.uri.path(), &error.message);
             error
         };
-        let key = self.agent.key(&signature.access_key_id);
-        let key = key.ok_or_else(|| reject(Fault::unknown_key(&signature.access_key_id)))?;
+        let key = self.agent.access_key(&signature.access_key_id);
+        let key = key.ok_or_else(|| reject(ElbError::unknown_key(&signature.access_key_id)))?;
         signature
             .verify(key.secret.expose(), head, body, Timestamp::now())
             .map_err(reject)?;
         let credentials = self.gate.credentials();
-        let verified = credentials.vouch_for_holder(&key.certificate);
+        let verified = credentials.verify_token_owner(&key.certificate);
         let (identity, certificate) = verified.map_err(|problem| {
             let id = &signature.access_key_id;
-            reject(match has_ended(&key.certificate) {
-                true => Fault::expired_key(id),
-                false => Fault::new(
+            reject(match has_expired(&key.certificate) {
+                true => ElbError::expired_key(id),
+                false => ElbError::new(
                     403,
                     "AccessDenied",
                     format!("the person of access key {id} counts no more: {problem}"),
                 ),
             })
         })?;
-        Ok(Caller::vouched(identity, certificate, peer.remote))
+        Ok(Caller::delegated(identity, certificate, peer.remote))
     }
 
-    async fn describe(&self, action: &str, form: &Form) -> Result<serde_json::Value, Fault> {
-        let fleet = self.agent.known()?;
+    async fn describe(&self, action: &str, form: &Form) -> Result<serde_json::Value, ElbError> {
+        let fleet = self.agent.snapshot()?;
         if action == "DescribeInstanceHealth" {
             return health::describe(&*self.agent, form, &fleet).await;
         }
@@ -330,25 +330,25 @@ impl Shared {
     }
 
     /// Applies `action` to the latest spec, retrying after a conflicting write.
-    async fn change(&self, action: &str, form: &Form) -> Result<serde_json::Value, Fault> {
+    async fn change(&self, action: &str, form: &Form) -> Result<serde_json::Value, ElbError> {
         if action == "RegisterInstancesWithLoadBalancer" {
-            instances::expect_known(&*self.agent, &self.agent.known()?, form).await?;
+            instances::check_exist_in_ec2(&*self.agent, &self.agent.snapshot()?, form).await?;
         }
-        let _guard = self.turn.lock().await;
-        let mut attempts_left = ATTEMPTS;
+        let _guard = self.write_lock.lock().await;
+        let mut attempts_left = MAX_ATTEMPTS;
         loop {
             attempts_left -= 1;
-            let fleet = self.agent.known()?;
+            let fleet = self.agent.snapshot()?;
             let mut balancers = fleet.spec().load_balancers.clone();
-            let result = change::change(action, form, &fleet, &mut balancers)?;
+            let result = change::apply_action(action, form, &fleet, &mut balancers)?;
             let edits = change::edits(&fleet.spec().load_balancers, &balancers);
             if edits.is_empty() {
                 return Ok(result);
             }
-            change::expect_valid(&fleet.spec().load_balancers, &balancers)?;
-            change::expect_understood(&fleet, &balancers)?;
-            let addresses = self.agent.places(&balancers).await;
-            instances::expect_places(&fleet, &addresses, balancers)?;
+            change::validate_changed(&fleet.spec().load_balancers, &balancers)?;
+            change::check_agent_support(&fleet, &balancers)?;
+            let addresses = self.agent.address_context(&balancers).await;
+            instances::check_addresses(&fleet, &addresses, balancers)?;
             let comment = subject(action, form);
             if self.agent.edit(edits, fleet.revision, comment).await? {
                 return Ok(result);
@@ -356,15 +356,15 @@ impl Shared {
             if attempts_left == 0 {
                 let message =
                     "others change the spec at the same time; nothing was written, try again";
-                return Err(Fault::new(400, "Throttling", message));
+                return Err(ElbError::new(400, "Throttling", message));
             }
         }
     }
 }
 
 /// Returns whether the first certificate in `pem` has expired.
-fn has_ended(pem: &str) -> bool {
+fn has_expired(pem: &str) -> bool {
     let certificate = CertificateDer::from_pem_slice(pem.as_bytes()).ok();
-    let details = certificate.and_then(|certificate| certificate::facts(&certificate).ok());
+    let details = certificate.and_then(|certificate| certificate::parse_der(&certificate).ok());
     details.is_some_and(|details| details.not_after <= Timestamp::now())
 }

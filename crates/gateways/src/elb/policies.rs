@@ -3,7 +3,7 @@
 use hafleet_model::spec::load_balancer::Policy;
 use serde_json::{Value, json};
 
-use super::answer::Fault;
+use super::response::ElbError;
 use super::security;
 
 /// A policy type's name, description and attributes. Each attribute has a name, a type and a cardinality.
@@ -51,9 +51,9 @@ const PUBLIC_KEY: &str = "PublicKeyPolicyType";
 pub(super) const AUTHENTICATION: &str = "BackendServerAuthenticationPolicyType";
 
 /// Handles `DescribeLoadBalancerPolicyTypes`.
-pub(super) fn types(names: &[String]) -> Result<Value, Fault> {
+pub(super) fn describe_types(names: &[String]) -> Result<Value, ElbError> {
     if let Some(unknown) = names.iter().find(|name| !is_type(name)) {
-        return Err(no_type(unknown));
+        return Err(type_not_found(unknown));
     }
     let selected = TYPES.iter();
     let selected =
@@ -79,18 +79,18 @@ pub(super) fn is_type(name: &str) -> bool {
     TYPES.iter().any(|(type_name, ..)| *type_name == name)
 }
 
-pub(super) fn no_type(name: &str) -> Fault {
+pub(super) fn type_not_found(name: &str) -> ElbError {
     let truncated: String = name.chars().take(80).collect();
-    Fault::new(
+    ElbError::new(
         400,
         "PolicyTypeNotFound",
         format!("Policy type {truncated} does not exist"),
     )
 }
 
-pub(super) fn not_found(name: &str) -> Fault {
+pub(super) fn not_found(name: &str) -> ElbError {
     let truncated: String = name.chars().take(80).collect();
-    Fault::new(
+    ElbError::new(
         400,
         "PolicyNotFound",
         format!("There is no policy with name {truncated} for load balancer"),
@@ -99,11 +99,11 @@ pub(super) fn not_found(name: &str) -> Fault {
 
 /// Builds a `PolicyDescription`. Clients expect exactly one attribute for a cookie policy, and every attribute for a
 /// TLS policy.
-pub(super) fn told(policy: &Policy) -> Value {
+pub(super) fn describe_policy(policy: &Policy) -> Value {
     let stored = policy.attributes.iter();
     let stored = stored.map(|attribute| (attribute.name.as_str(), attribute.value.as_str()));
     let attributes = match policy.policy_type == Policy::SSL_NEGOTIATION {
-        true => security::told(policy),
+        true => security::effective_attributes(policy),
         false => stored.collect(),
     };
     let attributes = attributes.into_iter();

@@ -1,10 +1,10 @@
 //! ELB security policies, which select TLS versions and ciphers.
 
-use hafleet_haproxy::elb::ciphers::offered;
+use hafleet_haproxy::elb::ciphers::policy_tls_settings;
 use hafleet_model::spec::load_balancer::{Listener, Policy, SECURITY_POLICIES};
 use hafleet_model::spec::{LoadBalancer, TlsVersion};
 
-use super::answer::Fault;
+use super::response::ElbError;
 
 /// The attributes of an `SSLNegotiationPolicyType` policy, as `DescribeLoadBalancerPolicies` lists them. Ciphers use
 /// OpenSSL names.
@@ -106,23 +106,23 @@ pub(super) const ATTRIBUTES: [&str; 94] = [
 ];
 
 /// Returns the default security policy if `listener` uses TLS and has no explicit one.
-pub(super) fn usual(balancer: &LoadBalancer, listener: &Listener) -> Option<&'static str> {
-    let uses_default = listener.protocol.is_tls() && balancer.security(listener).is_none();
+pub(super) fn default_policy(balancer: &LoadBalancer, listener: &Listener) -> Option<&'static str> {
+    let uses_default = listener.protocol.is_tls() && balancer.security_policy(listener).is_none();
     uses_default.then_some(SECURITY_POLICIES[0])
 }
 
 /// Returns the policies of `balancer`, including the default security policy if a listener uses it.
 pub(super) fn policies(balancer: &LoadBalancer) -> Vec<Policy> {
     let mut listeners = balancer.listeners.iter();
-    let implicit = listeners.find_map(|listener| usual(balancer, listener));
+    let implicit = listeners.find_map(|listener| default_policy(balancer, listener));
     let implicit = implicit.filter(|name| balancer.policy(name).is_none());
-    let implicit = implicit.map(Policy::of_aws);
+    let implicit = implicit.map(Policy::predefined);
     balancer.policies.iter().cloned().chain(implicit).collect()
 }
 
 /// Returns every attribute of `policy`, with values that reflect what HAProxy actually offers to clients.
-pub(super) fn told(policy: &Policy) -> Vec<(&str, &str)> {
-    let (min_version, ciphers) = offered(policy);
+pub(super) fn effective_attributes(policy: &Policy) -> Vec<(&str, &str)> {
+    let (min_version, ciphers) = policy_tls_settings(policy);
     let is_enabled = |name: &str| match name {
         "Protocol-SSLv2" | "Protocol-SSLv3" => false,
         "Protocol-TLSv1" => min_version == TlsVersion::V1_0,
@@ -139,7 +139,7 @@ pub(super) fn told(policy: &Policy) -> Vec<(&str, &str)> {
 
 /// Rejects attributes and reference policies that AWS does not define. Ignoring them would make the policy weaker than
 /// its author expects.
-pub(super) fn expect_known(attributes: &[(&str, &str)]) -> Result<(), Fault> {
+pub(super) fn validate_attributes(attributes: &[(&str, &str)]) -> Result<(), ElbError> {
     for (name, value) in attributes {
         let (requested, allowed) = match *name {
             Policy::REFERENCE => (value, SECURITY_POLICIES.as_slice()),
@@ -150,7 +150,7 @@ pub(super) fn expect_known(attributes: &[(&str, &str)]) -> Result<(), Fault> {
             let message = format!(
                 "Classic Load Balancers have no {truncated:?}: take a policy or an attribute that describe-load-balancer-policies shows"
             );
-            return Err(Fault::configuration(message));
+            return Err(ElbError::invalid_configuration(message));
         }
     }
     Ok(())

@@ -42,7 +42,7 @@ impl Settings {
 
     /// Returns the listen address if it accepts plaintext from other hosts. That is unsafe, because clients upload
     /// private keys.
-    pub fn clear(&self) -> Option<SocketAddr> {
+    pub fn plaintext_address(&self) -> Option<SocketAddr> {
         let is_exposed = !self.has_tls() && !self.listen.ip().is_loopback();
         is_exposed.then_some(self.listen)
     }

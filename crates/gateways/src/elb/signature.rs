@@ -14,7 +14,7 @@ use jiff::Timestamp;
 use jiff::civil::DateTime;
 use jiff::tz::TimeZone;
 
-use super::answer::Fault;
+use super::response::ElbError;
 
 const ALGORITHM: &str = "AWS4-HMAC-SHA256";
 /// Maximum clock skew between client and agent, in seconds.
@@ -24,7 +24,7 @@ const MAX_EXPIRY: i64 = 7 * 24 * 3600;
 
 /// The unverified signature of a request, with its parameters.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(super) struct Signed {
+pub(super) struct RequestSignature {
     pub(super) access_key_id: String,
     /// The credential scope: `DATE/REGION/SERVICE/aws4_request`.
     scope: String,
@@ -36,16 +36,16 @@ pub(super) struct Signed {
     expires: Option<i64>,
 }
 
-impl Signed {
+impl RequestSignature {
     /// Extracts the signature from the `Authorization` header, or else from the query string.
-    pub(super) fn read(head: &Parts) -> Result<Self, Fault> {
+    pub(super) fn parse(head: &Parts) -> Result<Self, ElbError> {
         let missing = || {
             let message = "Request is missing Authentication Token: sign it by Signature Version 4 with an access key that hafleet elb key create has made";
-            Fault::new(403, "MissingAuthenticationToken", message)
+            ElbError::new(403, "MissingAuthenticationToken", message)
         };
         let incomplete = |component: &str| {
             let message = format!("the signature has no {component}");
-            Fault::new(400, "IncompleteSignature", message)
+            ElbError::new(400, "IncompleteSignature", message)
         };
         let text = |name| head.headers.get(name).and_then(|value| value.to_str().ok());
         let (parts, date, expires) = match text("authorization") {
@@ -87,7 +87,7 @@ impl Signed {
                 .split(';')
                 .map(str::to_owned)
                 .collect(),
-            signature: unhex(part("Signature")?).ok_or_else(|| incomplete("hexadecimal digits"))?,
+            signature: decode_hex(part("Signature")?).ok_or_else(|| incomplete("hexadecimal digits"))?,
             date: date.ok_or_else(|| incomplete("X-Amz-Date"))?,
             expires,
         })
@@ -100,13 +100,13 @@ impl Signed {
         head: &Parts,
         body: &[u8],
         now: Timestamp,
-    ) -> Result<(), Fault> {
+    ) -> Result<(), ElbError> {
         self.verify_time(now)?;
         let host = head.headers.get(header::HOST);
         let host = host.and_then(|host| host.to_str().ok()).unwrap_or_default();
         // Some clients sign the host without its port.
         let hostname = host.rsplit_once(':').map_or(host, |(hostname, _)| hostname);
-        let key = self.key(secret);
+        let key = self.signing_key(secret);
         let is_valid_for = |host| {
             let text = self.string_to_sign(head, host, body);
             hmac::verify(&key, text.as_bytes(), &self.signature).is_ok()
@@ -115,10 +115,10 @@ impl Signed {
             return Ok(());
         }
         let message = "The request signature we calculated does not match the signature you provided: check the secret of the access key, and that nothing between changes the request";
-        Err(Fault::new(403, "SignatureDoesNotMatch", message))
+        Err(ElbError::new(403, "SignatureDoesNotMatch", message))
     }
 
-    fn verify_time(&self, now: Timestamp) -> Result<(), Fault> {
+    fn verify_time(&self, now: Timestamp) -> Result<(), ElbError> {
         let parsed = DateTime::strptime("%Y%m%dT%H%M%SZ", &self.date).ok();
         let signed_at = parsed.and_then(|date| date.to_zoned(TimeZone::UTC).ok());
         let signed_at = signed_at.ok_or_else(|| {
@@ -126,7 +126,7 @@ impl Signed {
                 "X-Amz-Date is {:?}, and is to be like 20261221T095300Z",
                 self.date
             );
-            Fault::new(400, "IncompleteSignature", message)
+            ElbError::new(400, "IncompleteSignature", message)
         })?;
         let age = now.as_second() - signed_at.timestamp().as_second();
         let (max_age, code) = match self.expires {
@@ -141,14 +141,14 @@ impl Signed {
             signed_at.timestamp(),
             now.strftime("%Y-%m-%dT%H:%M:%SZ")
         );
-        Err(Fault::new(
+        Err(ElbError::new(
             if self.expires.is_some() { 400 } else { 403 },
             code,
             message,
         ))
     }
 
-    fn key(&self, secret: &str) -> hmac::Key {
+    fn signing_key(&self, secret: &str) -> hmac::Key {
         let first = hmac::Key::new(hmac::HMAC_SHA256, format!("AWS4{secret}").as_bytes());
         self.scope.split('/').fold(first, |key, part| {
             let tag = hmac::sign(&key, part.as_bytes());
@@ -161,7 +161,7 @@ impl Signed {
             "{}\n{}\n{}\n",
             head.method,
             encode(head.uri.path(), true),
-            self.query(head)
+            self.canonical_query(head)
         );
         for name in &self.headers {
             let values = head.headers.get_all(name).iter();
@@ -173,13 +173,13 @@ impl Signed {
             };
             request.push_str(&format!("{name}:{value}\n"));
         }
-        request.push_str(&format!("\n{}\n{}", self.headers.join(";"), hash(body)));
-        let hashed = hash(request.as_bytes());
+        request.push_str(&format!("\n{}\n{}", self.headers.join(";"), sha256_hex(body)));
+        let hashed = sha256_hex(request.as_bytes());
         format!("{ALGORITHM}\n{}\n{}\n{hashed}", self.date, self.scope)
     }
 
     /// Returns the canonical query string.
-    fn query(&self, head: &Parts) -> String {
+    fn canonical_query(&self, head: &Parts) -> String {
         let query = head.uri.query().unwrap_or_default();
         let pairs = form_urlencoded::parse(query.as_bytes());
         let pairs = pairs.filter(|(name, _)| name != "X-Amz-Signature");
@@ -209,13 +209,13 @@ fn encode(text: &str, is_path: bool) -> String {
     encoded
 }
 
-fn hash(bytes: &[u8]) -> String {
+fn sha256_hex(bytes: &[u8]) -> String {
     let digest = digest::digest(&digest::SHA256, bytes);
     let digits = digest.as_ref().iter();
     digits.map(|byte| format!("{byte:02x}")).collect()
 }
 
-fn unhex(text: &str) -> Option<Vec<u8>> {
+fn decode_hex(text: &str) -> Option<Vec<u8>> {
     let digits = text.as_bytes().chunks(2);
     let bytes = digits.map(|pair| u8::from_str_radix(std::str::from_utf8(pair).ok()?, 16).ok());
     bytes.collect()
@@ -245,7 +245,7 @@ mod tests {
     #[test]
     fn aws_example_verifies_only_when_unmodified() {
         let head = example();
-        let signature = Signed::read(&head).unwrap();
+        let signature = RequestSignature::parse(&head).unwrap();
         assert_eq!(signature.access_key_id, "AKIDEXAMPLE");
         let now: Timestamp = "2015-08-30T12:38:00Z".parse().unwrap();
         signature.verify(SECRET, &head, b"", now).unwrap();
@@ -265,9 +265,9 @@ mod tests {
         let uri = "/?A.member.10=x&A.member.1=y&A=z&A.member.2=b&A.member.2=a";
         let request = http::Request::builder().uri(uri).body(()).unwrap();
         let head = request.into_parts().0;
-        let signature = Signed::read(&example()).unwrap();
+        let signature = RequestSignature::parse(&example()).unwrap();
         assert_eq!(
-            signature.query(&head),
+            signature.canonical_query(&head),
             "A=z&A.member.1=y&A.member.10=x&A.member.2=a&A.member.2=b"
         );
     }
@@ -290,7 +290,7 @@ mod tests {
             }
             let head = request.body(()).unwrap().into_parts().0;
             let at: Timestamp = "2026-12-21T09:53:00Z".parse().unwrap();
-            let result = Signed::read(&head).and_then(|signature| signature.verify(SECRET, &head, b"x=y", at));
+            let result = RequestSignature::parse(&head).and_then(|signature| signature.verify(SECRET, &head, b"x=y", at));
             assert!(result.is_err());
         }
     }
@@ -303,7 +303,7 @@ mod tests {
                 request = request.header("authorization", header);
             }
             let head = request.body(()).unwrap().into_parts().0;
-            Signed::read(&head).unwrap_err().code
+            RequestSignature::parse(&head).unwrap_err().code
         };
         assert_eq!(code("/", None), "MissingAuthenticationToken");
         assert_eq!(code("/", Some("Bearer x")), "IncompleteSignature");

@@ -7,26 +7,26 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use hafleet_query::statistics::{Columns, Row};
-use hafleet_query::{Asked, Missing, Part, RowKind, Selection, ServerState, Wanted};
+use hafleet_query::{GatheredParts, Missing, Part, RowKind, Selection, ServerState, PartRequest};
 use http::StatusCode;
 use serde::{Deserialize, Serialize};
 
-use super::answer::Refusal;
+use super::response::RequestError;
 
 /// Returns the request for the statistics of `backends` and their servers, which each node must supply.
-pub fn wanted(backends: BTreeSet<String>) -> Wanted {
+pub fn stats_request(backends: BTreeSet<String>) -> PartRequest {
     let mut columns = Columns::default();
     let check_columns = ["check_desc", "last_chk"];
     for column in ServerState::COLUMNS.into_iter().chain(check_columns) {
-        columns.want(column);
+        columns.insert(column);
     }
-    Wanted {
+    PartRequest {
         table: Some(Selection {
             kinds: [RowKind::Backend, RowKind::Server].into(),
             columns,
             proxies: Some(backends),
         }),
-        ..Wanted::default()
+        ..PartRequest::default()
     }
 }
 
@@ -44,7 +44,7 @@ pub(crate) struct Instance {
 /// The names used to report server states.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Deserialize)]
 #[serde(rename_all = "lowercase")]
-pub enum StateWords {
+pub enum StateFormat {
     /// HAProxy's status, such as `UP` or `DOWN 1/2`.
     #[default]
     Haproxy,
@@ -53,7 +53,7 @@ pub enum StateWords {
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum State {
+enum ElbState {
     /// The server receives new traffic.
     InService,
     OutOfService,
@@ -61,7 +61,7 @@ enum State {
     Unknown,
 }
 
-impl State {
+impl ElbState {
     fn as_str(self) -> &'static str {
         match self {
             Self::InService => "InService",
@@ -71,7 +71,7 @@ impl State {
     }
 }
 
-impl From<ServerState> for State {
+impl From<ServerState> for ElbState {
     fn from(state: ServerState) -> Self {
         match state {
             ServerState::Up | ServerState::GoingDown | ServerState::Unchecked => Self::InService,
@@ -89,24 +89,24 @@ impl From<ServerState> for State {
 /// Returns the servers of `backend` in HAProxy's order, merged across all queried nodes.
 pub(crate) fn instances(
     backend: &str,
-    gathered: &Asked,
-    state_format: StateWords,
-) -> Result<Vec<Instance>, Refusal> {
-    let unavailable = |message: String| Refusal::new(StatusCode::SERVICE_UNAVAILABLE, message);
+    gathered: &GatheredParts,
+    state_format: StateFormat,
+) -> Result<Vec<Instance>, RequestError> {
+    let unavailable = |message: String| RequestError::new(StatusCode::SERVICE_UNAVAILABLE, message);
     if !gathered.missing.is_empty() {
-        let missing: Vec<_> = gathered.missing.iter().map(of_missing).collect();
+        let missing: Vec<_> = gathered.missing.iter().map(format_missing).collect();
         return Err(unavailable(format!("no answer without {}", missing.join("; "))));
     }
     let nodes: Vec<_> = gathered
         .parts
         .iter()
-        .map(|part| Seen::of(backend, part))
+        .map(|part| NodeReport::new(backend, part))
         .collect();
     if nodes.is_empty() {
         return Err(unavailable("no load balancer runs an HAProxy".to_owned()));
     }
     if nodes.iter().all(|node| !node.has_backend) {
-        return Err(Refusal::new(
+        return Err(RequestError::new(
             StatusCode::NOT_FOUND,
             format!(
                 "HAProxy has no backend {backend:?}: name another one in lb_agent.default_backend of agent.toml, or give it a configuration that has it"
@@ -120,27 +120,27 @@ pub(crate) fn instances(
         }
     }
     let names = names.into_iter();
-    Ok(names.map(|name| agreed(name, &nodes, state_format)).collect())
+    Ok(names.map(|name| merge_reports(name, &nodes, state_format)).collect())
 }
 
-fn of_missing(missing: &Missing) -> String {
+fn format_missing(missing: &Missing) -> String {
     format!("{}: {}", missing.node_id, missing.reason)
 }
 
 /// One node's view of a server.
 #[derive(Debug, Clone, PartialEq, Eq)]
-struct Said {
-    state: State,
+struct ServerReport {
+    state: ElbState,
     /// HAProxy's status, such as `UP`.
     status: String,
     /// The last health check result.
     check: String,
 }
 
-impl Said {
-    fn of(row: Row<'_>) -> Self {
+impl ServerReport {
+    fn from_row(row: Row<'_>) -> Self {
         let status = row.field("status").unwrap_or_default();
-        let state = ServerState::of(row);
+        let state = ServerState::from_row(row);
         let mut status_text = status.to_owned();
         if state == ServerState::Draining && !status.starts_with("DRAIN") {
             status_text.push_str(" with weight 0");
@@ -157,13 +157,13 @@ impl Said {
     /// Returns the report for a node that does not have the server.
     fn absent() -> Self {
         Self {
-            state: State::OutOfService,
+            state: ElbState::OutOfService,
             status: "not there".to_owned(),
             check: String::new(),
         }
     }
 
-    fn whole(&self) -> String {
+    fn summary(&self) -> String {
         match self.check.as_str() {
             "" => self.status.clone(),
             check => format!("{}: {check}", self.status),
@@ -172,15 +172,15 @@ impl Said {
 }
 
 /// One node's view of the backend.
-struct Seen<'a> {
-    lb: &'a str,
+struct NodeReport<'a> {
+    node_id: &'a str,
     has_backend: bool,
     order: Vec<&'a str>,
-    servers: BTreeMap<&'a str, Said>,
+    servers: BTreeMap<&'a str, ServerReport>,
 }
 
-impl<'a> Seen<'a> {
-    fn of(backend: &str, part: &'a Part) -> Self {
+impl<'a> NodeReport<'a> {
+    fn new(backend: &str, part: &'a Part) -> Self {
         let rows = || {
             let pages = part.table.iter();
             pages
@@ -189,49 +189,49 @@ impl<'a> Seen<'a> {
         };
         let servers = || rows().filter(|row| row.kind() == RowKind::Server);
         Self {
-            lb: &part.message.node_id,
+            node_id: &part.message.node_id,
             has_backend: rows().any(|row| row.kind() == RowKind::Backend),
             order: servers().map(Row::service).collect(),
             servers: servers()
-                .map(|row| (row.service(), Said::of(row)))
+                .map(|row| (row.service(), ServerReport::from_row(row)))
                 .collect(),
         }
     }
 }
 
 /// Merges all nodes' views of the server `name`.
-fn agreed(name: &str, nodes: &[Seen<'_>], state_format: StateWords) -> Instance {
-    let mut groups: Vec<(Said, Vec<&str>)> = Vec::new();
+fn merge_reports(name: &str, nodes: &[NodeReport<'_>], state_format: StateFormat) -> Instance {
+    let mut groups: Vec<(ServerReport, Vec<&str>)> = Vec::new();
     for node in nodes {
-        let report = node.servers.get(name).cloned().unwrap_or_else(Said::absent);
+        let report = node.servers.get(name).cloned().unwrap_or_else(ServerReport::absent);
         match groups.iter_mut().find(|(existing, _)| *existing == report) {
-            Some((_, node_ids)) => node_ids.push(node.lb),
-            None => groups.push((report, vec![node.lb])),
+            Some((_, node_ids)) => node_ids.push(node.node_id),
+            None => groups.push((report, vec![node.node_id])),
         }
     }
     // The worst state sorts first and becomes the overall state.
     groups.sort_by_key(|(report, _)| match report.state {
-        State::OutOfService => 0,
-        State::Unknown => 1,
-        State::InService => 2,
+        ElbState::OutOfService => 0,
+        ElbState::Unknown => 1,
+        ElbState::InService => 2,
     });
-    let (state, status) = groups.first().map_or((State::Unknown, ""), |(report, _)| {
+    let (state, status) = groups.first().map_or((ElbState::Unknown, ""), |(report, _)| {
         (report.state, report.status.as_str())
     });
     let description = match (groups.as_slice(), state_format) {
-        ([(report, _)], StateWords::Haproxy) => report.check.clone(),
-        ([(report, _)], StateWords::Elb) => report.whole(),
+        ([(report, _)], StateFormat::Haproxy) => report.check.clone(),
+        ([(report, _)], StateFormat::Elb) => report.summary(),
         (groups, _) => {
             let parts = groups.iter();
-            let parts = parts.map(|(report, node_ids)| format!("{}: {}", node_ids.join(", "), report.whole()));
+            let parts = parts.map(|(report, node_ids)| format!("{}: {}", node_ids.join(", "), report.summary()));
             parts.collect::<Vec<_>>().join("; ")
         }
     };
     Instance {
         instance_id: name.to_owned(),
         state: match state_format {
-            StateWords::Haproxy => status.to_owned(),
-            StateWords::Elb => state.as_str().to_owned(),
+            StateFormat::Haproxy => status.to_owned(),
+            StateFormat::Elb => state.as_str().to_owned(),
         },
         description,
     }

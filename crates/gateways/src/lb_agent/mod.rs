@@ -8,9 +8,9 @@
 //! Requests are authorized by the same table as gRPC calls ([`hafleet_api::access`]) and recorded in the same audit
 //! log.
 
-mod answer;
+mod response;
 mod backends;
-mod door;
+mod auth;
 mod settings;
 mod users;
 
@@ -24,23 +24,23 @@ use axum::body::{Body, Bytes};
 use axum::extract::{Extension, State};
 use axum::routing::{get, post};
 use futures_util::StreamExt as _;
-use hafleet_identity::{Caller, Visitor, Visitors};
+use hafleet_identity::{Caller, HttpPeer, HttpIncoming};
 use hafleet_model::Revision;
 use hafleet_model::spec::MAX_SPEC_BYTES;
-use hafleet_query::Asked;
+use hafleet_query::GatheredParts;
 use http::{HeaderMap, Method, StatusCode, Uri, header};
 use serde::Deserialize;
 use tokio::sync::Semaphore;
 use tokio_util::sync::CancellationToken;
 
-use answer::{Answer, Refusal};
-use door::Door;
+use response::{JsonResponse, RequestError};
+use auth::Authenticator;
 use hafleet_api::Failure;
 use hafleet_api::access;
-use hafleet_api::gate::{Gate, Note};
+use hafleet_api::gate::{Gate, AuditContext};
 
-pub use backends::{StateWords, wanted};
-pub use door::{Keys, Local, TokenFiles, read_token};
+pub use backends::{StateFormat, stats_request};
+pub use auth::{AuthConfig, LoopbackIdentity, TokenFiles, read_token};
 pub use settings::Settings;
 pub use users::LocalUsers;
 
@@ -55,15 +55,15 @@ pub trait LbAgent: Send + Sync + 'static {
     /// # Errors
     /// Fails if the configuration is rejected or cannot be applied. Nothing was changed unless the message says
     /// otherwise.
-    async fn configure(&self, posted: Sent) -> Result<Option<Revision>, Failure>;
+    async fn configure(&self, posted: PostedConfig) -> Result<Option<Revision>, Failure>;
 
     /// Gathers the statistics that [`stats_request`] selects for `backend` from the nodes in `scope`.
-    async fn servers(&self, backend: &str, scope: Scope) -> Asked;
+    async fn server_stats(&self, backend: &str, scope: Scope) -> GatheredParts;
 }
 
 /// A configuration posted to `/reloadHaproxy`.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Sent {
+pub struct PostedConfig {
     /// A complete haproxy.cfg.
     pub configuration: String,
     /// The authenticated caller.
@@ -87,9 +87,9 @@ pub enum Scope {
 struct Shared {
     agent: Arc<dyn LbAgent>,
     gate: Gate,
-    door: Door,
+    authenticator: Authenticator,
     settings: Settings,
-    body_deadline: Duration,
+    body_timeout: Duration,
     reloads: Semaphore,
 }
 
@@ -103,30 +103,30 @@ impl fmt::Debug for Shared {
 
 /// Serves the lb-agent API until `stop` is cancelled. `body_timeout` limits the time to receive a request body.
 pub async fn serve(
-    incoming: Visitors,
+    incoming: HttpIncoming,
     agent: Arc<dyn LbAgent>,
     gate: Gate,
     settings: Settings,
     body_timeout: Duration,
     stop: CancellationToken,
 ) {
-    let router = router(agent, gate, settings.keys(), settings, body_timeout);
+    let router = router(agent, gate, settings.auth_config(), settings, body_timeout);
     hafleet_api::http::serve(incoming, router, stop).await;
 }
 
 fn router(
     agent: Arc<dyn LbAgent>,
     gate: Gate,
-    auth_config: Keys,
+    auth_config: AuthConfig,
     settings: Settings,
     body_timeout: Duration,
 ) -> Router {
     let shared = Arc::new(Shared {
         agent,
-        door: Door::new(auth_config, gate.credentials()),
+        authenticator: Authenticator::new(auth_config, gate.credentials()),
         gate,
         settings,
-        body_deadline: body_timeout,
+        body_timeout,
         reloads: Semaphore::new(MAX_RELOADS),
     });
     let reload = || post(reload).fallback(|method: Method| wrong_method(method, "POST"));
@@ -139,137 +139,137 @@ fn router(
                 .post(get_backends)
                 .fallback(|method: Method| wrong_method(method, "GET, POST")),
         )
-        .fallback(|uri: Uri| async move { Refusal::unknown_path(uri.path()).answer() })
+        .fallback(|uri: Uri| async move { RequestError::unknown_path(uri.path()).into_json() })
         .with_state(shared)
 }
 
-async fn wrong_method(method: Method, allowed: &'static str) -> Answer {
-    Refusal::wrong_method(&method, allowed).answer()
+async fn wrong_method(method: Method, allowed: &'static str) -> JsonResponse {
+    RequestError::wrong_method(&method, allowed).into_json()
 }
 
 async fn reload(
     State(shared): State<Arc<Shared>>,
-    Extension(peer): Extension<Visitor>,
+    Extension(peer): Extension<HttpPeer>,
     uri: Uri,
     headers: HeaderMap,
     body: Body,
-) -> Answer {
+) -> JsonResponse {
     let result = shared.reload(&peer, &uri, &headers, body).await;
-    result.map_or_else(Refusal::answer, |()| {
-        Answer::success("Haproxy up to date".into())
+    result.map_or_else(RequestError::into_json, |()| {
+        JsonResponse::success("Haproxy up to date".into())
     })
 }
 
 async fn get_backends(
     State(shared): State<Arc<Shared>>,
-    Extension(peer): Extension<Visitor>,
+    Extension(peer): Extension<HttpPeer>,
     uri: Uri,
     headers: HeaderMap,
-) -> Answer {
+) -> JsonResponse {
     match shared.backends(&peer, &uri, &headers).await {
-        Ok(message) => Answer::success(message),
-        Err(error) => error.answer(),
+        Ok(message) => JsonResponse::success(message),
+        Err(error) => error.into_json(),
     }
 }
 
 impl Shared {
     async fn reload(
         &self,
-        peer: &Visitor,
+        peer: &HttpPeer,
         uri: &Uri,
         headers: &HeaderMap,
         body: Body,
-    ) -> Result<(), Refusal> {
+    ) -> Result<(), RequestError> {
         let method = match self.settings.scope {
             Scope::Fleet => access::RELOAD_FLEET,
             Scope::ThisNode => access::RELOAD_NODE,
         };
-        let caller = self.caller(peer, uri, headers)?;
+        let caller = self.authenticate(peer, uri, headers)?;
         // Authorize first, so that a rejected caller does not upload megabytes.
-        self.gate.admit_to(&caller, method)?;
-        let user = self.door.changing_user(peer, headers);
-        let user = self.noting(peer, uri, user)?;
+        self.gate.authorize(&caller, method)?;
+        let user = self.authenticator.authorize_change(peer, headers);
+        let user = self.audit_rejection(peer, uri, user)?;
         let Ok(_permit) = self.reloads.try_acquire() else {
-            return Err(Refusal::busy(MAX_RELOADS));
+            return Err(RequestError::busy(MAX_RELOADS));
         };
-        let posted = Sent {
-            configuration: self.text(headers, body).await?,
+        let posted = PostedConfig {
+            configuration: self.read_config(headers, body).await?,
             author: caller.identity.principal.to_string(),
             comment: match user {
                 Some(user) => format!("POST {} from {} by {user}", uri.path(), caller.remote),
                 None => format!("POST {} from {}", uri.path(), caller.remote),
             },
         };
-        let audit = Note::default();
-        audit.asked_by(user.unwrap_or_default());
-        audit.about(match self.settings.scope {
+        let audit = AuditContext::default();
+        audit.set_user(user.unwrap_or_default());
+        audit.set_subject(match self.settings.scope {
             Scope::Fleet => "the fleet",
             Scope::ThisNode => "this node",
         });
         let apply = async {
             let revision = self.agent.configure(posted).await?;
-            audit.made(revision);
+            audit.set_revision(revision);
             Ok(())
         };
-        Ok(self.gate.note(caller, method, &audit, apply).await?)
+        Ok(self.gate.run_audited(caller, method, &audit, apply).await?)
     }
 
     async fn backends(
         &self,
-        peer: &Visitor,
+        peer: &HttpPeer,
         uri: &Uri,
         headers: &HeaderMap,
-    ) -> Result<serde_json::Value, Refusal> {
-        let caller = self.caller(peer, uri, headers)?;
-        self.gate.admit_to(&caller, access::GET_BACKENDS)?;
-        let scope = scope(uri)?;
+    ) -> Result<serde_json::Value, RequestError> {
+        let caller = self.authenticate(peer, uri, headers)?;
+        self.gate.authorize(&caller, access::GET_BACKENDS)?;
+        let scope = parse_scope(uri)?;
         let backend = &self.settings.default_backend;
-        let gathered = async { Ok(self.agent.servers(backend, scope).await) };
-        let audit = Note::default();
-        let gathered = self.gate.note(caller, access::GET_BACKENDS, &audit, gathered);
+        let gathered = async { Ok(self.agent.server_stats(backend, scope).await) };
+        let audit = AuditContext::default();
+        let gathered = self.gate.run_audited(caller, access::GET_BACKENDS, &audit, gathered);
         let mut instances = backends::instances(backend, &gathered.await?, self.settings.states)?;
         instances.retain(|instance| instance.instance_id.starts_with(&self.settings.only_prefix));
         serde_json::to_value(instances)
-            .map_err(|error| Refusal::from(Failure::Internal(error.to_string())))
+            .map_err(|error| RequestError::from(Failure::Internal(error.to_string())))
     }
 
-    fn caller(&self, peer: &Visitor, uri: &Uri, headers: &HeaderMap) -> Result<Caller, Refusal> {
-        self.noting(peer, uri, self.door.caller(peer, headers))
+    fn authenticate(&self, peer: &HttpPeer, uri: &Uri, headers: &HeaderMap) -> Result<Caller, RequestError> {
+        self.audit_rejection(peer, uri, self.authenticator.authenticate(peer, headers))
     }
 
     /// Returns `result`, after recording it in the audit log if it is an error.
-    fn noting<T>(
+    fn audit_rejection<T>(
         &self,
-        peer: &Visitor,
+        peer: &HttpPeer,
         uri: &Uri,
-        result: Result<T, Refusal>,
-    ) -> Result<T, Refusal> {
+        result: Result<T, RequestError>,
+    ) -> Result<T, RequestError> {
         result.inspect_err(|error| {
-            let message = error.words();
-            self.gate.turned_away(peer.remote, uri.path(), message);
+            let message = error.message();
+            self.gate.record_rejection(peer.remote, uri.path(), message);
         })
     }
 
     /// Reads the posted configuration, enforcing the size limit and the timeout.
-    async fn text(&self, headers: &HeaderMap, body: Body) -> Result<String, Refusal> {
+    async fn read_config(&self, headers: &HeaderMap, body: Body) -> Result<String, RequestError> {
         if let Some(encoding) = headers.get(header::CONTENT_ENCODING)
             && encoding != "identity"
         {
-            return Err(Refusal::encoded(encoding));
+            return Err(RequestError::unsupported_encoding(encoding));
         }
-        let timeout = self.body_deadline;
-        let bytes = tokio::time::timeout(timeout, whole(body)).await;
-        let bytes = bytes.map_err(|_| Refusal::slow(timeout))??;
+        let timeout = self.body_timeout;
+        let bytes = tokio::time::timeout(timeout, read_body(body)).await;
+        let bytes = bytes.map_err(|_| RequestError::body_timeout(timeout))??;
         let text = String::from_utf8(bytes).map_err(|error| {
-            Refusal::bad_body(&format!("it is not UTF-8: {}", error.utf8_error()))
+            RequestError::bad_body(&format!("it is not UTF-8: {}", error.utf8_error()))
         })?;
         if text.trim().is_empty() {
-            return Err(Refusal::bad_body("it is empty: send the whole haproxy.cfg"));
+            return Err(RequestError::bad_body("it is empty: send the whole haproxy.cfg"));
         }
         let form = "application/x-www-form-urlencoded";
         let is_form = headers.get(header::CONTENT_TYPE).is_some_and(|t| t == form);
         if is_form && !text.trim_end().contains('\n') {
-            return Err(Refusal::bad_body(
+            return Err(RequestError::bad_body(
                 "it is one line: curl takes line ends out with --data and -d, and leaves them with --data-binary",
             ));
         }
@@ -278,13 +278,13 @@ impl Shared {
 }
 
 /// Reads a body of at most `MAX_SPEC_BYTES`.
-async fn whole(body: Body) -> Result<Vec<u8>, Refusal> {
+async fn read_body(body: Body) -> Result<Vec<u8>, RequestError> {
     let mut bytes = Vec::new();
     let mut chunks = body.into_data_stream();
     while let Some(chunk) = chunks.next().await {
-        let chunk: Bytes = chunk.map_err(|error| Refusal::bad_body(&error.to_string()))?;
+        let chunk: Bytes = chunk.map_err(|error| RequestError::bad_body(&error.to_string()))?;
         if bytes.len() + chunk.len() > MAX_SPEC_BYTES {
-            return Err(Refusal::new(
+            return Err(RequestError::new(
                 StatusCode::PAYLOAD_TOO_LARGE,
                 format!("the body is too long: at most {MAX_SPEC_BYTES} bytes are taken"),
             ));
@@ -295,7 +295,7 @@ async fn whole(body: Body) -> Result<Vec<u8>, Refusal> {
 }
 
 /// Parses the `scope` query parameter, which defaults to this node.
-fn scope(uri: &Uri) -> Result<Scope, Refusal> {
+fn parse_scope(uri: &Uri) -> Result<Scope, RequestError> {
     let mut scope = Scope::ThisNode;
     let query = uri.query().unwrap_or_default();
     for pair in query.split('&').filter(|pair| !pair.is_empty()) {
@@ -304,7 +304,7 @@ fn scope(uri: &Uri) -> Result<Scope, Refusal> {
             "scope=node" => Scope::ThisNode,
             other => {
                 let other: String = other.chars().take(80).collect();
-                return Err(Refusal::new(
+                return Err(RequestError::new(
                     StatusCode::BAD_REQUEST,
                     format!("{other:?} is not known: scope=node and scope=fleet are"),
                 ));

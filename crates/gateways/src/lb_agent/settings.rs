@@ -7,7 +7,7 @@ use hafleet_identity::Credentials;
 use hafleet_kit::Account;
 use serde::Deserialize;
 
-use super::{Keys, Local, LocalUsers, Scope, StateWords, TokenFiles, read_token};
+use super::{AuthConfig, LoopbackIdentity, LocalUsers, Scope, StateFormat, TokenFiles, read_token};
 
 /// The settings of the lb-agent listener.
 #[derive(Debug, Clone, Deserialize)]
@@ -27,7 +27,7 @@ pub struct Settings {
     #[serde(default)]
     pub only_prefix: String,
     #[serde(default)]
-    pub states: StateWords,
+    pub states: StateFormat,
     /// The user certificate that provides the identity of loopback callers without a token.
     certificate: Option<PathBuf>,
     /// The local users, besides root, who may make changes without a token.
@@ -63,22 +63,22 @@ impl Settings {
                  one of lb_agent.tokens, or listen on 127.0.0.1"
             ));
         }
-        let local = self.local();
-        if local == Local::Refused && self.certificate.is_some() {
+        let local = self.loopback_identity();
+        if local == LoopbackIdentity::Rejected && self.certificate.is_some() {
             errors.push(
                 "lb_agent.certificate: applies only to loopback callers without a token; remove it \
                  if lb_agent.tokens is set or lb_agent.listen is not loopback"
                     .into(),
             );
         }
-        if local == Local::Refused && !self.users.is_empty() {
+        if local == LoopbackIdentity::Rejected && !self.users.is_empty() {
             errors.push(
                 "lb_agent.users: applies only to callers without a token, but all callers need one \
                  if lb_agent.tokens is set or lb_agent.listen is not loopback; remove it"
                     .into(),
             );
         }
-        if local == Local::Node && self.scope == Scope::Fleet {
+        if local == LoopbackIdentity::Node && self.scope == Scope::Fleet {
             errors.push(
                 "lb_agent.certificate: required with scope = \"fleet\"; set it to the admin \
                  certificate as which callers without a token change the spec (create one with \
@@ -89,37 +89,37 @@ impl Settings {
         }
     }
 
-    fn local(&self) -> Local {
+    fn loopback_identity(&self) -> LoopbackIdentity {
         match &self.certificate {
-            _ if !self.listen.ip().is_loopback() || !self.tokens.is_empty() => Local::Refused,
-            Some(certificate) => Local::Person(certificate.clone()),
-            None => Local::Node,
+            _ if !self.listen.ip().is_loopback() || !self.tokens.is_empty() => LoopbackIdentity::Rejected,
+            Some(certificate) => LoopbackIdentity::User(certificate.clone()),
+            None => LoopbackIdentity::Node,
         }
     }
 
     /// Returns the local users who may make changes without a token, and the configured names that could not be
     /// resolved.
     pub fn local_users(&self) -> (LocalUsers, Vec<String>) {
-        LocalUsers::named(&self.users, &Account::all())
+        LocalUsers::resolve(&self.users, &Account::all())
     }
 
-    pub fn keys(&self) -> Keys {
-        Keys {
+    pub fn auth_config(&self) -> AuthConfig {
+        AuthConfig {
             tokens: self.tokens.clone(),
-            local: self.local(),
+            local: self.loopback_identity(),
             users: self.local_users().0,
         }
     }
 
     /// Checks the configured files, and returns the errors for unreadable tokens and for invalid certificates. An
     /// invalid certificate must not prevent startup, because a certificate can also expire while the agent runs.
-    pub fn problems(&self, credentials: &Credentials) -> (Vec<String>, Vec<String>) {
+    pub fn check_files(&self, credentials: &Credentials) -> (Vec<String>, Vec<String>) {
         let tokens = self.tokens.iter().map(|token| &token.file);
         let unreadable = tokens.filter_map(|file| read_token(file).err());
         let certificates = self.tokens.iter().map(|token| &token.certificate);
         let invalid = certificates
             .chain(&self.certificate)
-            .filter_map(|file| credentials.vouch_for_holder_in(file).err());
+            .filter_map(|file| credentials.verify_token_owner_file(file).err());
         (unreadable.collect(), invalid.collect())
     }
 }

@@ -6,7 +6,7 @@ use hafleet_kit::Account;
 
 /// The UID that the kernel reports for every user that is unmapped in the agent's user namespace (user_namespaces(7)).
 /// It does not identify a user.
-pub(super) const UNKNOWN: u32 = 65_534;
+pub(super) const OVERFLOW_UID: u32 = 65_534;
 
 /// Root and the users in `lb_agent.users`, as a map from UID to a label such as `deploy, uid 1001`.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -14,22 +14,22 @@ pub struct LocalUsers(BTreeMap<u32, String>);
 
 impl Default for LocalUsers {
     fn default() -> Self {
-        Self([(0, words("root", 0))].into())
+        Self([(0, format_label("root", 0))].into())
     }
 }
 
 impl LocalUsers {
     /// Resolves `names`, which are account names or numeric UIDs. Returns those users plus root, and the names that
     /// could not be resolved.
-    pub fn named(names: &[String], accounts: &[Account]) -> (Self, Vec<String>) {
+    pub fn resolve(names: &[String], accounts: &[Account]) -> (Self, Vec<String>) {
         let mut users = Self::default();
         let mut unresolved = Vec::new();
         for name in names {
             let account = accounts.iter().find(|account| account.name == *name);
             let uid = account.map(|account| account.uid);
             match uid.or_else(|| name.parse().ok()) {
-                Some(UNKNOWN) | None => unresolved.push(name.clone()),
-                Some(uid) => drop(users.0.insert(uid, words_of(uid, accounts))),
+                Some(OVERFLOW_UID) | None => unresolved.push(name.clone()),
+                Some(uid) => drop(users.0.insert(uid, user_label(uid, accounts))),
             }
         }
         (users, unresolved)
@@ -41,23 +41,23 @@ impl LocalUsers {
     }
 
     /// Returns the labels of all users except root.
-    pub fn besides_root(&self) -> Vec<&str> {
+    pub fn non_root_labels(&self) -> Vec<&str> {
         let others = self.0.iter().filter(|(uid, _)| **uid != 0);
         others.map(|(_, label)| label.as_str()).collect()
     }
 
-    pub fn has(&self, uid: u32) -> bool {
+    pub fn contains(&self, uid: u32) -> bool {
         self.0.contains_key(&uid)
     }
 }
 
 /// Returns a label such as `deploy, uid 1001`, or only the UID if it is not in `accounts`.
-pub(super) fn words_of(uid: u32, accounts: &[Account]) -> String {
+pub(super) fn user_label(uid: u32, accounts: &[Account]) -> String {
     let account = accounts.iter().find(|account| account.uid == uid);
-    account.map_or_else(|| format!("uid {uid}"), |account| words(&account.name, uid))
+    account.map_or_else(|| format!("uid {uid}"), |account| format_label(&account.name, uid))
 }
 
-fn words(name: &str, uid: u32) -> String {
+fn format_label(name: &str, uid: u32) -> String {
     format!("{name}, uid {uid}")
 }
 
@@ -69,10 +69,10 @@ mod tests {
     fn resolves_names_and_uids_but_not_overflow_uid() {
         let text = "root:x:0:0::/root:/bin/sh\ndeploy:x:1001:1001::/:/bin/sh\nnobody:x:65534:65534::/:/bin/false\n";
         let names = ["deploy", "2002", "deploi", "nobody", "65534"].map(str::to_owned);
-        let (users, unresolved) = LocalUsers::named(&names, &Account::read(text));
-        assert_eq!(users.besides_root(), ["deploy, uid 1001", "uid 2002"]);
+        let (users, unresolved) = LocalUsers::resolve(&names, &Account::parse_passwd(text));
+        assert_eq!(users.non_root_labels(), ["deploy, uid 1001", "uid 2002"]);
         assert_eq!(unresolved, ["deploi", "nobody", "65534"]);
-        assert!(users.has(0) && !users.has(UNKNOWN));
+        assert!(users.contains(0) && !users.contains(OVERFLOW_UID));
         assert_eq!(LocalUsers::default().get(0), Some("root, uid 0"));
     }
 }

@@ -4,7 +4,7 @@
 //! changed ([`target`]), finds the HAProxy process ([`running`]) and reloads it ([`reload`]). A failure before the
 //! write leaves everything unchanged.
 
-mod ask;
+mod inventory;
 mod mako;
 mod reload;
 mod running;
@@ -18,15 +18,15 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
-use hafleet_aws::AskEc2;
+use hafleet_aws::Ec2Api;
 use hafleet_haproxy::{Binary, Sandbox};
 use serde::Serialize;
 
-use ask::Found;
-use running::Running;
+use inventory::Inventory;
+use running::RunMode;
 use target::Target;
 
-pub use reload::Process;
+pub use reload::ProcessChange;
 pub use template::Template;
 
 /// The options of an update.
@@ -49,7 +49,7 @@ pub struct Settings {
     /// The minimum age of an instance. Instances launched more recently are omitted.
     pub delay: Duration,
     /// The EC2 client. Instances that it reports as not in service are omitted.
-    pub ec2: Arc<dyn AskEc2>,
+    pub ec2: Arc<dyn Ec2Api>,
     /// The timeout for all EC2 queries together.
     pub timeout: Duration,
     /// The callback for warnings, called once per line.
@@ -67,16 +67,16 @@ pub struct Outcome {
     /// Whether the contents of the file changed.
     pub changed: bool,
     #[serde(flatten)]
-    pub process: Process,
+    pub process: ProcessChange,
 }
 
 /// The category of an [`UpdateError`], which determines the exit status.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Kind {
+pub enum UpdateErrorKind {
     /// A setting or an input file is invalid.
     Invalid,
     /// EC2 rejected the request, or a safety check stopped the update.
-    Refused,
+    Rejected,
     /// EC2 did not respond in time.
     Unreachable,
     /// An operation failed.
@@ -87,12 +87,12 @@ pub enum Kind {
 #[derive(Debug, thiserror::Error)]
 #[error("{words}")]
 pub struct UpdateError {
-    pub kind: Kind,
+    pub kind: UpdateErrorKind,
     words: String,
 }
 
 impl UpdateError {
-    fn new(kind: Kind, message: impl fmt::Display) -> Self {
+    fn new(kind: UpdateErrorKind, message: impl fmt::Display) -> Self {
         Self {
             kind,
             words: message.to_string(),
@@ -100,17 +100,17 @@ impl UpdateError {
     }
 
     fn invalid(message: impl fmt::Display) -> Self {
-        Self::new(Kind::Invalid, message)
+        Self::new(UpdateErrorKind::Invalid, message)
     }
 }
 
 /// The updater of a standalone HAProxy.
 #[derive(Debug)]
-pub struct Update {
+pub struct Updater {
     settings: Settings,
 }
 
-impl Update {
+impl Updater {
     pub fn new(settings: Settings) -> Self {
         Self { settings }
     }
@@ -119,7 +119,7 @@ impl Update {
     ///
     /// # Errors
     /// Fails if any step fails. The message says whether the file was already changed.
-    pub async fn once(&self, template: &Template) -> Result<Outcome, UpdateError> {
+    pub async fn run_once(&self, template: &Template) -> Result<Outcome, UpdateError> {
         let settings = &self.settings;
         // Detect local problems before querying EC2 or changing anything.
         let binary = Binary::find(settings.haproxy.as_deref()).await;
@@ -128,13 +128,13 @@ impl Update {
 
         let recorded = target.regions()?;
         let previous = recorded.clone().unwrap_or_default();
-        let inventory = tokio::time::timeout(settings.timeout, ask::instances(settings, &previous));
+        let inventory = tokio::time::timeout(settings.timeout, inventory::instances(settings, &previous));
         let inventory = inventory.await.map_err(|_| {
             let message = format!(
                 "EC2 gave no whole answer within {:?} (--timeout)",
                 settings.timeout
             );
-            UpdateError::new(Kind::Unreachable, message)
+            UpdateError::new(UpdateErrorKind::Unreachable, message)
         })??;
         let empty = inventory.empty_groups();
         if !empty.is_empty() && !settings.allow_empty {
@@ -142,12 +142,12 @@ impl Update {
                 "no running instance was found in {}: nothing was changed (--allow-empty permits it)",
                 empty.join(", ")
             );
-            return Err(UpdateError::new(Kind::Refused, message));
+            return Err(UpdateError::new(UpdateErrorKind::Rejected, message));
         }
         if template.would_have_no_servers(&inventory) && !settings.allow_empty {
             let message = "no instance has a private IPv4 address, which the built-in template needs: nothing was changed \
                            (use --template, or --allow-empty)";
-            return Err(UpdateError::new(Kind::Refused, message));
+            return Err(UpdateError::new(UpdateErrorKind::Rejected, message));
         }
         let record_regions = || {
             let regions = inventory.regions();
@@ -161,36 +161,36 @@ impl Update {
                 Ok(())
             }
         };
-        let text = template.render(&inventory, &Sandbox::of_this_program(), settings.warn)?;
+        let text = template.render(&inventory, &Sandbox::current_exe(), settings.warn)?;
         let changed = target.text()?.as_deref() != Some(text.as_str());
         // Warn only when the file changes, because cron mails all output.
-        if let Some(warning) = inventory.note.as_ref().filter(|_| changed) {
+        if let Some(warning) = inventory.warning.as_ref().filter(|_| changed) {
             (settings.warn)(warning);
         }
         if !changed && target.is_loaded() {
             record_regions()?;
-            return Ok(outcome(inventory, &target, changed, Process::Kept));
+            return Ok(outcome(inventory, &target, changed, ProcessChange::Kept));
         }
         let candidate = match changed {
-            true => Some(target.candidate(&text)?),
+            true => Some(target.stage(&text)?),
             false => None,
         };
         if let Some(candidate) = &candidate {
             candidate.check(&binary.path, target.path()).await?;
         }
-        let running = Running::find(settings, &binary.path, target.path()).await?;
+        let running = RunMode::find(settings, &binary.path, target.path()).await?;
         if let Some(candidate) = candidate {
             target.replace(candidate)?;
         }
         record_regions()?;
         let process = reload::reload(&running, &binary.path, target.path(), &settings.pid_file);
         let process = process.await?;
-        target.loaded()?;
+        target.mark_loaded()?;
         Ok(outcome(inventory, &target, changed, process))
     }
 }
 
-fn outcome(inventory: Found, target: &Target, changed: bool, process: Process) -> Outcome {
+fn outcome(inventory: Inventory, target: &Target, changed: bool, process: ProcessChange) -> Outcome {
     let groups = inventory.groups.into_iter();
     Outcome {
         instances: inventory.instances.len(),

@@ -13,20 +13,20 @@ use serde::Serialize;
 use tokio::process::Command;
 use tokio::time::Instant;
 
-use super::running::{self, Running};
-use super::target::said;
-use super::{Kind, UpdateError};
+use super::running::{self, RunMode};
+use super::target::combined_output;
+use super::{UpdateErrorKind, UpdateError};
 
 /// How long HAProxy may take to start listening.
-const START_DEADLINE: Duration = Duration::from_secs(60);
-const LOOK_AGAIN: Duration = Duration::from_millis(50);
+const START_TIMEOUT: Duration = Duration::from_secs(60);
+const POLL_INTERVAL: Duration = Duration::from_millis(50);
 /// How long a new worker must survive. A worker that cannot load its configuration exits sooner.
-const PROBATION: Duration = Duration::from_millis(500);
+const MIN_WORKER_UPTIME: Duration = Duration::from_millis(500);
 
 /// The effect of an update on the HAProxy process.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize)]
 #[serde(tag = "process", rename_all = "lowercase")]
-pub enum Process {
+pub enum ProcessChange {
     /// No reload was needed.
     Kept,
     /// HAProxy was not running and has been started.
@@ -41,24 +41,24 @@ pub enum Process {
 
 /// Makes the running HAProxy load `config`, or starts HAProxy if it is not running.
 pub(super) async fn reload(
-    running: &Running,
+    running: &RunMode,
     binary: &Path,
     config: &Path,
     pid_file: &Path,
-) -> Result<Process, UpdateError> {
+) -> Result<ProcessChange, UpdateError> {
     let result = match running {
-        Running::Nothing => take_over(&[], binary, config, pid_file).await,
-        Running::Daemons(before) => take_over(before, binary, config, pid_file).await,
-        Running::Master(master) => {
-            let before = Workers::of(|| running::workers(*master, binary));
+        RunMode::Stopped => start_daemon(&[], binary, config, pid_file).await,
+        RunMode::Daemons(before) => start_daemon(before, binary, config, pid_file).await,
+        RunMode::Master(master) => {
+            let before = WorkerWatch::new(|| running::workers(*master, binary));
             match master.signal(Signal::USR2) {
-                Ok(true) => before.succeeded(Some(*master)).await,
+                Ok(true) => before.wait_for_replacement(Some(*master)).await,
                 Ok(false) => Err("its master has ended".to_owned()),
                 Err(error) => Err(format!("its master cannot be told to: {error}")),
             }
         }
-        Running::Service(service) => {
-            let before = Workers::of(|| match service.main {
+        RunMode::Service(service) => {
+            let before = WorkerWatch::new(|| match service.main {
                 Some(main) if !running::workers(main, binary).is_empty() => {
                     running::workers(main, binary)
                 }
@@ -76,7 +76,7 @@ pub(super) async fn reload(
                 }
             });
             match service.reload().await {
-                Ok(()) => before.succeeded(service.main).await,
+                Ok(()) => before.wait_for_replacement(service.main).await,
                 Err(message) => Err(message),
             }
         }
@@ -86,17 +86,17 @@ pub(super) async fn reload(
             "{} is written, and HAProxy did not load it; the next update tries again: {cause}",
             config.display()
         );
-        UpdateError::new(Kind::Failed, message)
+        UpdateError::new(UpdateErrorKind::Failed, message)
     })
 }
 
 /// Starts a daemon with `-sf`, which stops the `previous` processes gracefully.
-async fn take_over(
+async fn start_daemon(
     previous: &[ProcessId],
     binary: &Path,
     config: &Path,
     pid_file: &Path,
-) -> Result<Process, String> {
+) -> Result<ProcessChange, String> {
     let mut command = Command::new(binary);
     command
         .arg("-D")
@@ -114,31 +114,31 @@ async fn take_over(
         .stderr(Stdio::piped())
         .kill_on_drop(true)
         .output();
-    let output = tokio::time::timeout(START_DEADLINE, output)
+    let output = tokio::time::timeout(START_TIMEOUT, output)
         .await
-        .map_err(|_| format!("it did not start within {START_DEADLINE:?}"))?
+        .map_err(|_| format!("it did not start within {START_TIMEOUT:?}"))?
         .map_err(|error| format!("{}: {error}", binary.display()))?;
     if !output.status.success() {
-        return Err(said(&output));
+        return Err(combined_output(&output));
     }
     let after = running::in_pid_file(pid_file, binary).map_err(|error| error.to_string())?;
     let new = after.iter().find(|process| !previous.contains(&process.id));
     match new.map(|process| process.id.pid) {
-        Some(pid) if previous.is_empty() => Ok(Process::Started { pid }),
-        Some(pid) => Ok(Process::Reloaded { pid }),
+        Some(pid) if previous.is_empty() => Ok(ProcessChange::Started { pid }),
+        Some(pid) => Ok(ProcessChange::Reloaded { pid }),
         None => Err(format!("{} names no new process", pid_file.display())),
     }
 }
 
 /// The workers that were serving before a reload by a master process or service manager.
-struct Workers<F> {
+struct WorkerWatch<F> {
     find: F,
     /// Each old worker with its listening sockets.
     before: Vec<(ProcessId, Vec<ListeningSocket>)>,
 }
 
-impl<F: Fn() -> Vec<ProcessId>> Workers<F> {
-    fn of(find: F) -> Self {
+impl<F: Fn() -> Vec<ProcessId>> WorkerWatch<F> {
+    fn new(find: F) -> Self {
         let listening = |process: ProcessId| (process, process.listeners());
         let before = find().into_iter().map(listening).collect();
         Self { find, before }
@@ -146,13 +146,13 @@ impl<F: Fn() -> Vec<ProcessId>> Workers<F> {
 
     /// Waits until a new worker is serving and the old ones have exited or released their sockets. Fails if a new
     /// worker exits, or if `master` reports a failed reload.
-    async fn succeeded(self, master: Option<ProcessId>) -> Result<Process, String> {
-        let failed_before = master.map(failures);
-        let deadline = Instant::now() + START_DEADLINE;
+    async fn wait_for_replacement(self, master: Option<ProcessId>) -> Result<ProcessChange, String> {
+        let failed_before = master.map(failed_reloads);
+        let deadline = Instant::now() + START_TIMEOUT;
         let mut new: Option<(ProcessId, Instant)> = None;
         let load_failed = "the new process could not load it; HAProxy's log says why, and the one before serves on";
         while Instant::now() < deadline {
-            tokio::time::sleep(LOOK_AGAIN).await;
+            tokio::time::sleep(POLL_INTERVAL).await;
             let is_old = |process: &ProcessId| self.before.iter().any(|(old, _)| old == process);
             let found = (self.find)().into_iter().find(|process| !is_old(process));
             new = match (found, new) {
@@ -161,7 +161,7 @@ impl<F: Fn() -> Vec<ProcessId>> Workers<F> {
                 (None, Some(_)) => return Err(load_failed.to_owned()),
                 (None, None) => None,
             };
-            if master.map(failures) > failed_before {
+            if master.map(failed_reloads) > failed_before {
                 return Err(load_failed.to_owned());
             }
             // While a port is in use, the new worker retries and the old one pauses but keeps its sockets.
@@ -169,23 +169,23 @@ impl<F: Fn() -> Vec<ProcessId>> Workers<F> {
                 !old.is_alive() || !old.holds(listeners)
             };
             if let Some((process, since)) = new
-                && since.elapsed() >= PROBATION
+                && since.elapsed() >= MIN_WORKER_UPTIME
                 && self.before.iter().all(has_released)
             {
                 let pid = process.pid;
                 return Ok(match self.before.is_empty() {
-                    true => Process::Started { pid },
-                    false => Process::Reloaded { pid },
+                    true => ProcessChange::Started { pid },
+                    false => ProcessChange::Reloaded { pid },
                 });
             }
         }
-        Err(format!("no new process served within {START_DEADLINE:?}"))
+        Err(format!("no new process served within {START_TIMEOUT:?}"))
     }
 }
 
 /// Returns the number of failed reloads. Up to HAProxy 3.0, the master records it in its environment when it
 /// re-executes itself in wait mode. Later versions never do that, and record a failure only at the next reload.
-fn failures(master: ProcessId) -> u32 {
+fn failed_reloads(master: ProcessId) -> u32 {
     let bytes = fs::read(format!("/proc/{}/environ", master.pid)).unwrap_or_default();
     let text = String::from_utf8_lossy(&bytes);
     if !text.contains("HAPROXY_MWORKER_WAIT_ONLY=1") {

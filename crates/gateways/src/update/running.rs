@@ -11,16 +11,16 @@ use std::path::{Path, PathBuf};
 use hafleet_haproxy::ProcessId;
 
 use super::service::Service;
-use super::{Kind, Settings, UpdateError};
+use super::{UpdateErrorKind, Settings, UpdateError};
 
 /// Maximum length of a process name in `/proc/PID/comm` (proc(5)).
-const MAX_COMM: usize = 15;
+const MAX_COMM_LEN: usize = 15;
 
 /// How HAProxy is running, which determines the reload method.
 #[derive(Debug)]
-pub(super) enum Running {
+pub(super) enum RunMode {
     /// No HAProxy process uses the file.
-    Nothing,
+    Stopped,
     /// Unsupervised processes, which a new daemon replaces.
     Daemons(Vec<ProcessId>),
     /// A master process, which starts a new worker on SIGUSR2.
@@ -29,7 +29,7 @@ pub(super) enum Running {
     Service(Service),
 }
 
-impl Running {
+impl RunMode {
     /// Detects HAProxy by the configured service, by the PID file, or by the configuration file on its command line.
     pub(super) async fn find(
         settings: &Settings,
@@ -37,9 +37,9 @@ impl Running {
         config: &Path,
     ) -> Result<Self, UpdateError> {
         if let Some(name) = &settings.service {
-            let service = Service::named(name).await?;
-            if let Some(main) = service.main.and_then(Haproxy::of) {
-                main.expect_config(config, &service.name)?;
+            let service = Service::by_name(name).await?;
+            if let Some(main) = service.main.and_then(HaproxyProcess::inspect) {
+                main.check_uses_config(config, &service.name)?;
             }
             return Ok(Self::Service(service));
         }
@@ -48,25 +48,25 @@ impl Running {
             processes = with_config(config, binary);
         }
         let Some(first) = processes.first() else {
-            return Ok(Self::Nothing);
+            return Ok(Self::Stopped);
         };
-        if let Some(service) = Service::of(first.id).await {
-            first.expect_config(config, &service.name)?;
+        if let Some(service) = Service::by_main_process(first.id).await {
+            first.check_uses_config(config, &service.name)?;
             return Ok(Self::Service(service));
         }
         if first.is_master(binary) {
             let name = format!("process {}", first.id.pid);
-            first.expect_config(config, &name)?;
+            first.check_uses_config(config, &name)?;
             return Ok(Self::Master(first.id));
         }
-        if let Some(supervised) = processes.iter().find(|process| process.is_watched_over()) {
+        if let Some(supervised) = processes.iter().find(|process| process.is_supervised()) {
             let (pid, parent) = (supervised.id.pid, supervised.parent);
             let message = format!(
                 "HAProxy runs as process {pid} in the foreground, and process {parent} ({}) may start another one when it \
                  ends: nothing was changed. Run it as a master (haproxy -W), or name its service with --servicename",
-                name_of(parent)
+                process_name(parent)
             );
-            return Err(UpdateError::new(Kind::Refused, message));
+            return Err(UpdateError::new(UpdateErrorKind::Rejected, message));
         }
         Ok(Self::Daemons(
             processes.iter().map(|process| process.id).collect(),
@@ -76,15 +76,15 @@ impl Running {
 
 /// An HAProxy process, as described by `/proc`.
 #[derive(Debug)]
-pub(super) struct Haproxy {
+pub(super) struct HaproxyProcess {
     pub(super) id: ProcessId,
     parent: u32,
     session: u32,
-    words: Vec<String>,
+    args: Vec<String>,
 }
 
-impl Haproxy {
-    fn of(id: ProcessId) -> Option<Self> {
+impl HaproxyProcess {
+    fn inspect(id: ProcessId) -> Option<Self> {
         let stat = fs::read_to_string(format!("/proc/{}/stat", id.pid)).ok()?;
         let (_, fields) = stat.rsplit_once(") ")?;
         let mut fields = fields.split_whitespace().skip(1);
@@ -96,35 +96,35 @@ impl Haproxy {
             id,
             parent,
             session,
-            words: args.collect(),
+            args: args.collect(),
         })
     }
 
-    fn has(&self, flags: &[&str]) -> bool {
-        self.words.iter().any(|arg| flags.contains(&arg.as_str()))
+    fn has_any_flag(&self, flags: &[&str]) -> bool {
+        self.args.iter().any(|arg| flags.contains(&arg.as_str()))
     }
 
     fn is_master(&self, binary: &Path) -> bool {
-        self.has(&["-W", "-Ws"]) || !workers(self.id, binary).is_empty()
+        self.has_any_flag(&["-W", "-Ws"]) || !workers(self.id, binary).is_empty()
     }
 
     /// Returns whether the process runs in the foreground of a live parent. A daemon leads its own session, and a
     /// process orphaned by a shell has no supervisor.
-    fn is_watched_over(&self) -> bool {
+    fn is_supervised(&self) -> bool {
         let is_daemon =
-            self.has(&["-D"]) || (!self.has(&["-db", "-d"]) && self.session == self.id.pid);
+            self.has_any_flag(&["-D"]) || (!self.has_any_flag(&["-db", "-d"]) && self.session == self.id.pid);
         let is_orphaned = self.parent == 1 && ![1, self.id.pid].contains(&self.session);
         !is_daemon && !is_orphaned
     }
 
     /// Returns the files and directories passed with `-f`, as paths in the process's own file system view.
     fn configs(&self) -> impl Iterator<Item = PathBuf> {
-        let file_options = self.words.windows(2).filter(|pair| pair[0] == "-f");
+        let file_options = self.args.windows(2).filter(|pair| pair[0] == "-f");
         let cwd = fs::read_link(format!("/proc/{}/cwd", self.id.pid)).unwrap_or_default();
         file_options.map(move |pair| cwd.join(&pair[1]))
     }
 
-    fn runs(&self, config: &Path) -> bool {
+    fn uses_config(&self, config: &Path) -> bool {
         let root = PathBuf::from(format!("/proc/{}/root", self.id.pid));
         let is_same_file = |path: &Path| {
             let host_path = root.join(path.strip_prefix("/").unwrap_or(path));
@@ -139,8 +139,8 @@ impl Haproxy {
 
     /// Fails unless the process was started with `config`. A master or service reloads only the files that it was
     /// started with.
-    fn expect_config(&self, config: &Path, name: &str) -> Result<(), UpdateError> {
-        if self.runs(config) {
+    fn check_uses_config(&self, config: &Path, name: &str) -> Result<(), UpdateError> {
+        if self.uses_config(config) {
             return Ok(());
         }
         let paths: Vec<_> = self
@@ -153,25 +153,25 @@ impl Haproxy {
             paths.join(", "),
             config.display()
         );
-        Err(UpdateError::new(Kind::Refused, message))
+        Err(UpdateError::new(UpdateErrorKind::Rejected, message))
     }
 }
 
 /// Returns the HAProxy processes in the PID file, with each worker replaced by its master. Other programs are skipped,
 /// because a stale PID may have been reused and must not be signalled.
-pub(super) fn in_pid_file(pid_file: &Path, binary: &Path) -> Result<Vec<Haproxy>, UpdateError> {
+pub(super) fn in_pid_file(pid_file: &Path, binary: &Path) -> Result<Vec<HaproxyProcess>, UpdateError> {
     let text = match fs::read_to_string(pid_file) {
         Ok(text) => text,
         Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(Vec::new()),
         Err(error) => {
             let message = format!("{}: {error}", pid_file.display());
-            return Err(UpdateError::new(Kind::Failed, message));
+            return Err(UpdateError::new(UpdateErrorKind::Failed, message));
         }
     };
     let pids = text.split_whitespace().filter_map(|pid| pid.parse().ok());
-    let processes = pids.filter_map(|pid| haproxy(pid, binary));
+    let processes = pids.filter_map(|pid| haproxy_process(pid, binary));
     let mut processes: Vec<_> = processes
-        .map(|process| haproxy(process.parent, binary).unwrap_or(process))
+        .map(|process| haproxy_process(process.parent, binary).unwrap_or(process))
         .collect();
     processes.sort_by_key(|process| process.id);
     processes.dedup_by_key(|process| process.id);
@@ -179,33 +179,33 @@ pub(super) fn in_pid_file(pid_file: &Path, binary: &Path) -> Result<Vec<Haproxy>
 }
 
 /// Returns the HAProxy processes that were started with `config`, excluding workers.
-pub(super) fn with_config(config: &Path, binary: &Path) -> Vec<Haproxy> {
-    let is_match = |process: &Haproxy| {
-        process.runs(config) && !process.has(&["-c"]) && haproxy(process.parent, binary).is_none()
+pub(super) fn with_config(config: &Path, binary: &Path) -> Vec<HaproxyProcess> {
+    let is_match = |process: &HaproxyProcess| {
+        process.uses_config(config) && !process.has_any_flag(&["-c"]) && haproxy_process(process.parent, binary).is_none()
     };
-    all(binary).filter(is_match).collect()
+    all_haproxy_processes(binary).filter(is_match).collect()
 }
 
 pub(super) fn workers(master: ProcessId, binary: &Path) -> Vec<ProcessId> {
-    let workers = all(binary).filter(|process| process.parent == master.pid);
+    let workers = all_haproxy_processes(binary).filter(|process| process.parent == master.pid);
     workers.map(|process| process.id).collect()
 }
 
-fn all(binary: &Path) -> impl Iterator<Item = Haproxy> {
+fn all_haproxy_processes(binary: &Path) -> impl Iterator<Item = HaproxyProcess> {
     let entries = fs::read_dir("/proc").into_iter().flatten().flatten();
     let pids = entries.filter_map(|entry| entry.file_name().to_str()?.parse().ok());
-    pids.filter_map(move |pid| haproxy(pid, binary))
+    pids.filter_map(move |pid| haproxy_process(pid, binary))
 }
 
-fn name_of(pid: u32) -> String {
+fn process_name(pid: u32) -> String {
     let comm = fs::read_to_string(format!("/proc/{pid}/comm")).unwrap_or_default();
     comm.trim_end().to_owned()
 }
 
 /// Returns the process `pid` if it is HAProxy.
-fn haproxy(pid: u32, binary: &Path) -> Option<Haproxy> {
+fn haproxy_process(pid: u32, binary: &Path) -> Option<HaproxyProcess> {
     let id = ProcessId::of(pid)?;
-    let comm = name_of(pid);
+    let comm = process_name(pid);
     // The binary may be a wrapper that executes a program with a different name.
     let real = fs::canonicalize(binary).unwrap_or_default();
     let names = [
@@ -214,11 +214,11 @@ fn haproxy(pid: u32, binary: &Path) -> Option<Haproxy> {
         Some(OsStr::new("haproxy")),
     ];
     let matches_comm = |name: &OsStr| {
-        let end = name.len().min(MAX_COMM);
+        let end = name.len().min(MAX_COMM_LEN);
         name.as_bytes()[..end] == *comm.as_bytes()
     };
     let is_haproxy = names.into_iter().flatten().any(matches_comm);
-    is_haproxy.then(|| Haproxy::of(id)).flatten()
+    is_haproxy.then(|| HaproxyProcess::inspect(id)).flatten()
 }
 
 #[cfg(test)]
@@ -235,7 +235,7 @@ mod tests {
         fs::write(&pid_file, format!("{own_pid}\n{}\nnone\n", u32::MAX)).unwrap();
         let processes = in_pid_file(&pid_file, binary).unwrap();
         assert!(processes.is_empty(), "PIDs of other programs are ignored");
-        let binary_with_own_name = dir.path().join(name_of(own_pid));
+        let binary_with_own_name = dir.path().join(process_name(own_pid));
         let processes = in_pid_file(&pid_file, &binary_with_own_name).unwrap();
         assert_eq!(processes.len(), 1);
         assert_eq!(processes[0].id.pid, own_pid);

@@ -8,11 +8,11 @@ use std::time::Duration;
 use hafleet_haproxy::ProcessId;
 use tokio::process::Command;
 
-use super::target::said;
-use super::{Kind, UpdateError};
+use super::target::combined_output;
+use super::{UpdateErrorKind, UpdateError};
 
 /// Timeout for a `systemctl` or `service` command.
-const DEADLINE: Duration = Duration::from_secs(90);
+const COMMAND_TIMEOUT: Duration = Duration::from_secs(90);
 
 /// A system service that runs HAProxy.
 #[derive(Debug)]
@@ -20,18 +20,18 @@ pub(super) struct Service {
     pub(super) name: String,
     /// The service's main process, if the service manager reports one.
     pub(super) main: Option<ProcessId>,
-    is_systemds: bool,
+    is_systemd: bool,
 }
 
 impl Service {
     /// Looks up a service by name and checks that it can be reloaded.
-    pub(super) async fn named(name: &str) -> Result<Self, UpdateError> {
+    pub(super) async fn by_name(name: &str) -> Result<Self, UpdateError> {
         let is_allowed = |c: char| c.is_ascii_alphanumeric() || "-_.@:".contains(c);
         if name.is_empty() || name.starts_with(['-', '.']) || !name.chars().all(is_allowed) {
             let message = format!("{name:?} is no name of a service: write one such as haproxy");
             return Err(UpdateError::invalid(message));
         }
-        let rejected = |message: String| UpdateError::new(Kind::Refused, message);
+        let rejected = |message: String| UpdateError::new(UpdateErrorKind::Rejected, message);
         if !has_systemd() {
             let script = Path::new("/etc/init.d").join(name);
             if !script.exists() {
@@ -43,11 +43,11 @@ impl Service {
             return Ok(Self {
                 name: name.to_owned(),
                 main: None,
-                is_systemds: false,
+                is_systemd: false,
             });
         }
         let unit = Unit::show(name).await.map_err(|message| {
-            UpdateError::new(Kind::Failed, format!("{message}; nothing was changed"))
+            UpdateError::new(UpdateErrorKind::Failed, format!("{message}; nothing was changed"))
         })?;
         if !unit.is_loaded {
             return Err(rejected(format!(
@@ -62,13 +62,13 @@ impl Service {
         Ok(Self {
             name: name.to_owned(),
             main: unit.main,
-            is_systemds: true,
+            is_systemd: true,
         })
     }
 
     /// Returns the service whose main process is `process`. Cgroup membership is not enough: a process started by cron
     /// is in cron's service.
-    pub(super) async fn of(process: ProcessId) -> Option<Self> {
+    pub(super) async fn by_main_process(process: ProcessId) -> Option<Self> {
         if !has_systemd() {
             return None;
         }
@@ -79,17 +79,17 @@ impl Service {
         (unit.main == Some(process)).then(|| Self {
             name: name.to_owned(),
             main: unit.main,
-            is_systemds: true,
+            is_systemd: true,
         })
     }
 
     /// Reloads the service, or starts it if systemd reports that it is not running.
     pub(super) async fn reload(&self) -> Result<(), String> {
-        let action = match self.is_systemds && self.main.is_none() {
+        let action = match self.is_systemd && self.main.is_none() {
             true => "start",
             false => "reload",
         };
-        match self.is_systemds {
+        match self.is_systemd {
             true => run("systemctl", &[action, &self.name]).await,
             false => run("service", &[&self.name, action]).await,
         }
@@ -136,12 +136,12 @@ async fn run(program: &str, args: &[&str]) -> Result<String, String> {
         .stdin(Stdio::null())
         .kill_on_drop(true)
         .output();
-    let output = tokio::time::timeout(DEADLINE, output)
+    let output = tokio::time::timeout(COMMAND_TIMEOUT, output)
         .await
-        .map_err(|_| format!("{command_line} did not end within {DEADLINE:?}"))?
+        .map_err(|_| format!("{command_line} did not end within {COMMAND_TIMEOUT:?}"))?
         .map_err(|error| format!("{program} cannot be run: {error}"))?;
     match output.status.success() {
         true => Ok(String::from_utf8_lossy(&output.stdout).into_owned()),
-        false => Err(format!("{command_line}: {}", said(&output))),
+        false => Err(format!("{command_line}: {}", combined_output(&output))),
     }
 }

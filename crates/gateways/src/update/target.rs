@@ -13,14 +13,14 @@ use std::path::{Path, PathBuf};
 use std::process::{Output, Stdio};
 use std::time::Duration;
 
-use hafleet_kit::file::{self, Staged};
+use hafleet_kit::file::{self, StagedFile};
 use rustix::fs::FlockOperation;
 use tokio::process::Command;
 
-use super::{Kind, UpdateError};
+use super::{UpdateErrorKind, UpdateError};
 
 /// Timeout for `haproxy -c`, which may have to resolve hostnames.
-const CHECK_DEADLINE: Duration = Duration::from_secs(60);
+const CHECK_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// The configuration file, locked against other updates while this value exists.
 #[derive(Debug)]
@@ -33,27 +33,27 @@ pub(super) struct Target {
 /// A new configuration, staged in a temporary file.
 #[derive(Debug)]
 pub(super) struct Candidate {
-    staged: Staged,
+    staged: StagedFile,
     text: String,
     /// Whether the staged file has the same owner and group as the target.
-    has_owner: bool,
+    has_same_owner: bool,
 }
 
-fn failed(action: &str, path: &Path) -> impl FnOnce(io::Error) -> UpdateError {
+fn io_error(action: &str, path: &Path) -> impl FnOnce(io::Error) -> UpdateError {
     let context = format!("{action} {}", path.display());
-    move |error| UpdateError::new(Kind::Failed, format!("{context}: {error}"))
+    move |error| UpdateError::new(UpdateErrorKind::Failed, format!("{context}: {error}"))
 }
 
 impl Target {
     /// Locks the file at `output`, following symlinks. The file need not exist, but its directory must.
     pub(super) fn lock(output: &Path) -> Result<Self, UpdateError> {
-        let path = file::resolve(output).map_err(failed("finding", output))?;
+        let path = file::resolve(output).map_err(io_error("finding", output))?;
         let dir = path.parent().unwrap_or(Path::new("/")).to_owned();
         // Lock the directory itself, which leaves no lock file behind and affects no other program.
-        let lock = File::open(&dir).map_err(failed("opening", &dir))?;
+        let lock = File::open(&dir).map_err(io_error("opening", &dir))?;
         rustix::fs::flock(&lock, FlockOperation::NonBlockingLockExclusive).map_err(|_| {
             let message = format!("another update of a file in {} is at work", dir.display());
-            UpdateError::new(Kind::Refused, message)
+            UpdateError::new(UpdateErrorKind::Rejected, message)
         })?;
         Ok(Self {
             path,
@@ -72,17 +72,17 @@ impl Target {
             // Invalid UTF-8 only has to compare as different from the rendered text.
             Ok(bytes) => Ok(Some(String::from_utf8_lossy(&bytes).into_owned())),
             Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(None),
-            Err(error) => Err(failed("reading", &self.path)(error)),
+            Err(error) => Err(io_error("reading", &self.path)(error)),
         }
     }
 
     /// Stages `text` in the target's directory, where relative paths and permissions are the same.
-    pub(super) fn candidate(&self, text: &str) -> Result<Candidate, UpdateError> {
+    pub(super) fn stage(&self, text: &str) -> Result<Candidate, UpdateError> {
         let existing = fs::metadata(&self.path).ok();
         let write = || -> io::Result<Candidate> {
-            let staged = Staged::in_directory(&self.dir, text.as_bytes(), file::PRIVATE)?;
+            let staged = StagedFile::in_directory(&self.dir, text.as_bytes(), file::PRIVATE)?;
             let has_same_owner = match &existing {
-                Some(existing) => staged.make_like(existing).is_ok(),
+                Some(existing) => staged.copy_owner_and_mode(existing).is_ok(),
                 None => {
                     let public = Permissions::from_mode(file::PUBLIC);
                     staged.file().set_permissions(public)?;
@@ -92,20 +92,20 @@ impl Target {
             Ok(Candidate {
                 staged,
                 text: text.to_owned(),
-                has_owner: has_same_owner,
+                has_same_owner,
             })
         };
-        write().map_err(failed("writing in", &self.dir))
+        write().map_err(io_error("writing in", &self.dir))
     }
 
     /// Marks a reload as pending, then replaces the file atomically and durably. The file is overwritten in place if it
     /// is a mount point, or if a rename would change its owner.
     pub(super) fn replace(&self, candidate: Candidate) -> Result<(), UpdateError> {
-        let marker = self.mark();
+        let marker = self.marker_path();
         let Candidate {
             staged,
             text,
-            has_owner: has_same_owner,
+            has_same_owner,
         } = candidate;
         let replace = || -> io::Result<()> {
             let note = "hafleet update: HAProxy has not loaded the file beside this one yet\n";
@@ -120,18 +120,18 @@ impl Target {
                 replaced => replaced,
             }
         };
-        replace().map_err(failed("writing", &self.path))
+        replace().map_err(io_error("writing", &self.path))
     }
 
     /// Returns whether no reload is pending.
     pub(super) fn is_loaded(&self) -> bool {
-        !self.mark().exists()
+        !self.marker_path().exists()
     }
 
     /// Records that HAProxy has loaded the file.
-    pub(super) fn loaded(&self) -> Result<(), UpdateError> {
-        let marker = self.mark();
-        file::remove(&marker).map_err(failed("removing", &marker))
+    pub(super) fn mark_loaded(&self) -> Result<(), UpdateError> {
+        let marker = self.marker_path();
+        file::remove(&marker).map_err(io_error("removing", &marker))
     }
 
     /// Returns the regions that supplied the servers in the file, if they were recorded.
@@ -140,7 +140,7 @@ impl Target {
         match fs::read_to_string(&path) {
             Ok(text) => Ok(Some(text.split_whitespace().map(str::to_owned).collect())),
             Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(None),
-            Err(error) => Err(failed("reading", &path)(error)),
+            Err(error) => Err(io_error("reading", &path)(error)),
         }
     }
 
@@ -148,10 +148,10 @@ impl Target {
     pub(super) fn record_regions(&self, regions: &BTreeSet<&str>) -> Result<(), UpdateError> {
         let path = self.sibling(".regions");
         let text: String = regions.iter().flat_map(|region| [region, "\n"]).collect();
-        file::write(&path, text.as_bytes(), file::PUBLIC).map_err(failed("writing", &path))
+        file::write(&path, text.as_bytes(), file::PUBLIC).map_err(io_error("writing", &path))
     }
 
-    fn mark(&self) -> PathBuf {
+    fn marker_path(&self) -> PathBuf {
         self.sibling(".not-loaded")
     }
 
@@ -181,27 +181,27 @@ impl Candidate {
             .stdin(Stdio::null())
             .kill_on_drop(true)
             .output();
-        let output = tokio::time::timeout(CHECK_DEADLINE, output).await;
+        let output = tokio::time::timeout(CHECK_TIMEOUT, output).await;
         let output = output.map_err(|_| {
             let message = format!(
-                "{} -c did not end within {CHECK_DEADLINE:?}",
+                "{} -c did not end within {CHECK_TIMEOUT:?}",
                 binary.display()
             );
-            UpdateError::new(Kind::Failed, message)
+            UpdateError::new(UpdateErrorKind::Failed, message)
         })?;
-        let output = output.map_err(failed("running", binary))?;
+        let output = output.map_err(io_error("running", binary))?;
         if output.status.success() {
             return Ok(());
         }
         Err(UpdateError::invalid(format_args!(
             "HAProxy refuses what the template makes; nothing was changed:\n{}",
-            self.named(&said(&output), path)
+            self.annotate_errors(&combined_output(&output), path)
         )))
     }
 
     /// Replaces the staged file's path with `path` in HAProxy's `output`, and appends the lines that the output refers
     /// to, because the file at `path` still has the old contents.
-    fn named(&self, output: &str, path: &Path) -> String {
+    fn annotate_errors(&self, output: &str, path: &Path) -> String {
         let staged_path = self.staged.path().display().to_string();
         let mut numbers: Vec<usize> = output
             .split(&format!("{staged_path}:"))
@@ -225,7 +225,7 @@ impl Candidate {
 }
 
 /// Returns a command's standard error and standard output. HAProxy prints some errors to standard output.
-pub(super) fn said(output: &Output) -> String {
+pub(super) fn combined_output(output: &Output) -> String {
     let streams = [&output.stderr, &output.stdout].map(|stream| String::from_utf8_lossy(stream));
     let texts: Vec<_> = streams.iter().map(|texts| texts.trim()).collect();
     match texts.concat().is_empty() {

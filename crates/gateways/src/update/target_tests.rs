@@ -7,13 +7,13 @@ fn replaced_file_is_pending_until_marked_loaded() {
     let target = Target::lock(&path).unwrap();
     assert_eq!(target.text().unwrap(), None);
     assert!(target.is_loaded(), "there is nothing to load");
-    target.replace(target.candidate("one\n").unwrap()).unwrap();
+    target.replace(target.stage("one\n").unwrap()).unwrap();
     assert_eq!(target.text().unwrap().as_deref(), Some("one\n"));
     assert!(!target.is_loaded());
     drop(target);
     let target = Target::lock(&path).unwrap();
     assert!(!target.is_loaded(), "the marker survives until the next update");
-    target.loaded().unwrap();
+    target.mark_loaded().unwrap();
     assert!(target.is_loaded());
     assert_eq!(
         fs::read_dir(dir.path()).unwrap().count(),
@@ -27,7 +27,7 @@ fn lock_excludes_concurrent_updates() {
     let dir = tempfile::tempdir().unwrap();
     let path = dir.path().join("haproxy.cfg");
     let first = Target::lock(&path).unwrap();
-    assert_eq!(Target::lock(&path).unwrap_err().kind, Kind::Refused);
+    assert_eq!(Target::lock(&path).unwrap_err().kind, UpdateErrorKind::Rejected);
     drop(first);
     assert!(Target::lock(&path).is_ok());
 }
@@ -40,7 +40,7 @@ fn replace_keeps_permissions_and_follows_symlinks() {
     fs::set_permissions(&file, Permissions::from_mode(0o640)).unwrap();
     std::os::unix::fs::symlink(&file, &link).unwrap();
     let target = Target::lock(&link).unwrap();
-    target.replace(target.candidate("two\n").unwrap()).unwrap();
+    target.replace(target.stage("two\n").unwrap()).unwrap();
     assert_eq!(fs::read_to_string(&file).unwrap(), "two\n");
     assert!(fs::symlink_metadata(&link).unwrap().is_symlink());
     assert_eq!(

@@ -8,8 +8,8 @@ use hafleet_haproxy::Sandbox;
 use hafleet_haproxy::template as engine;
 use serde::Serialize;
 
-use super::ask::Found;
-use super::{Kind, UpdateError, mako};
+use super::inventory::Inventory;
+use super::{UpdateErrorKind, UpdateError, mako};
 
 const BUILT_IN: &str = include_str!("default.cfg.j2");
 
@@ -23,13 +23,13 @@ pub struct Template {
 /// The variables available to templates.
 #[derive(Debug, Serialize)]
 struct Context<'a> {
-    instances: Vec<Shown<'a>>,
-    groups: BTreeMap<&'a str, Vec<Shown<'a>>>,
+    instances: Vec<TemplateInstance<'a>>,
+    groups: BTreeMap<&'a str, Vec<TemplateInstance<'a>>>,
 }
 
 /// The fields of an instance that are available to templates.
 #[derive(Debug, Serialize)]
-struct Shown<'a> {
+struct TemplateInstance<'a> {
     id: &'a str,
     region: &'a str,
     zone: Option<&'a str>,
@@ -63,7 +63,7 @@ impl Template {
     }
 
     /// Returns whether this is the built-in template and can use none of the instances.
-    pub(super) fn would_have_no_servers(&self, inventory: &Found) -> bool {
+    pub(super) fn would_have_no_servers(&self, inventory: &Inventory) -> bool {
         let mut instances = inventory.instances.iter();
         self.text == BUILT_IN && instances.all(|instance| instance.private_ip.is_none())
     }
@@ -72,25 +72,25 @@ impl Template {
     /// different variables, or Mako.
     pub(super) fn render(
         &self,
-        inventory: &Found,
+        inventory: &Inventory,
         sandbox: &Sandbox,
         warn: fn(&str),
     ) -> Result<String, UpdateError> {
-        warn_of_tags(&inventory.instances, warn);
+        warn_about_unsafe_tags(&inventory.instances, warn);
         let source = match mako::is_mako(&self.text) {
             false => self.text.clone(),
             true => {
                 let groups: Vec<_> = inventory.groups.keys().map(String::as_str).collect();
                 mako::translate(&self.text, &groups).map_err(|error| {
-                    let mako::Fault { line, message } = error;
+                    let mako::TranslateError { line, message } = error;
                     UpdateError::invalid(format_args!("{}:{line}: {message}", self.name))
                 })?
             }
         };
         let template = engine::Template {
             source,
-            variables: serde_json::to_value(Context::of(inventory))
-                .map_err(|error| UpdateError::new(Kind::Failed, error))?,
+            variables: serde_json::to_value(Context::new(inventory))
+                .map_err(|error| UpdateError::new(UpdateErrorKind::Failed, error))?,
             certificates: None,
         };
         template.expand(sandbox).map_err(|error| {
@@ -102,19 +102,19 @@ impl Template {
 }
 
 impl<'a> Context<'a> {
-    fn of(inventory: &'a Found) -> Self {
+    fn new(inventory: &'a Inventory) -> Self {
         let groups = inventory.groups.iter();
         Self {
-            instances: inventory.instances.iter().map(show).collect(),
+            instances: inventory.instances.iter().map(template_instance).collect(),
             groups: groups
-                .map(|(group, instances)| (group.as_str(), instances.iter().map(show).collect()))
+                .map(|(group, instances)| (group.as_str(), instances.iter().map(template_instance).collect()))
                 .collect(),
         }
     }
 }
 
-fn show(instance: &Instance) -> Shown<'_> {
-    Shown {
+fn template_instance(instance: &Instance) -> TemplateInstance<'_> {
+    TemplateInstance {
         id: &instance.id,
         region: &instance.region,
         zone: instance.zone.as_deref(),
@@ -144,7 +144,7 @@ fn is_one_line((tag, value): &(&String, &String)) -> bool {
     !tag.contains(char::is_control) && !value.contains(char::is_control)
 }
 
-fn warn_of_tags(instances: &[Instance], warn: fn(&str)) {
+fn warn_about_unsafe_tags(instances: &[Instance], warn: fn(&str)) {
     for instance in instances {
         for (tag, _) in instance.tags.iter().filter(|tag| !is_one_line(tag)) {
             warn(&format!(

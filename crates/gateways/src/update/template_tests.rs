@@ -24,18 +24,18 @@ fn instance(number: u8, tags: &[(&str, &str)]) -> Instance {
     }
 }
 
-fn found(instances: Vec<Instance>) -> Found {
-    Found {
+fn inventory(instances: Vec<Instance>) -> Inventory {
+    Inventory {
         is_all_regions: false,
         groups: [("web".to_owned(), instances.clone())].into(),
         instances,
-        note: None,
+        warning: None,
     }
 }
 
 fn render(text: &str, instances: Vec<Instance>) -> Result<String, UpdateError> {
     Template::new(Path::new("x.j2"), text.to_owned()).render(
-        &found(instances),
+        &inventory(instances),
         &Sandbox::none(),
         |_| {},
     )
@@ -150,7 +150,7 @@ fn tags_cannot_inject_lines() {
 fn built_in_template_has_one_server_per_address() {
     let mut without_address = instance(3, &[]);
     without_address.private_ip = None;
-    let instances = found(vec![instance(1, &[]), instance(2, &[]), without_address]);
+    let instances = inventory(vec![instance(1, &[]), instance(2, &[]), without_address]);
     let text = Template::built_in()
         .render(&instances, &Sandbox::none(), |_| {})
         .unwrap();
@@ -190,8 +190,8 @@ fn built_in_template_needs_a_private_ipv4_address() {
         ..instance(1, &[])
     };
     let built_in = Template::built_in();
-    assert!(built_in.would_have_no_servers(&found(vec![ipv6_only.clone()])));
-    assert!(!built_in.would_have_no_servers(&found(vec![ipv6_only.clone(), instance(2, &[])])));
+    assert!(built_in.would_have_no_servers(&inventory(vec![ipv6_only.clone()])));
+    assert!(!built_in.would_have_no_servers(&inventory(vec![ipv6_only.clone(), instance(2, &[])])));
     let custom = Template::new(Path::new("x.j2"), String::new());
-    assert!(!custom.would_have_no_servers(&found(vec![ipv6_only])));
+    assert!(!custom.would_have_no_servers(&inventory(vec![ipv6_only])));
 }

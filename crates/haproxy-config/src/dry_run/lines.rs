@@ -15,7 +15,7 @@ impl Lines {
     }
 
     /// Adds `line` in place of the original's 0-based line `number`.
-    pub(super) fn take(&mut self, number: usize, line: &str) {
+    pub(super) fn copy(&mut self, number: usize, line: &str) {
         self.push(number + 1, line);
     }
 
@@ -26,19 +26,19 @@ impl Lines {
     }
 
     /// Copies the lines of `section` that satisfy `filter`, and all conditional directives such as `.if`.
-    pub(super) fn some(&mut self, section: &Section<'_>, filter: impl Fn(&[&str]) -> bool) {
+    pub(super) fn copy_matching(&mut self, section: &Section<'_>, filter: impl Fn(&[&str]) -> bool) {
         for (number, line) in &section.lines {
             let words = plain_words(line);
             let is_condition = words.first().is_some_and(|word| word.starts_with('.'));
             if is_condition || filter(&words) {
-                self.take(*number, line);
+                self.copy(*number, line);
             }
         }
     }
 
     /// Copies only the conditional directives of `section`, because a block may extend beyond the section.
-    pub(super) fn conditions(&mut self, section: &Section<'_>) {
-        self.some(section, |_| false);
+    pub(super) fn copy_conditionals(&mut self, section: &Section<'_>) {
+        self.copy_matching(section, |_| false);
     }
 
     pub(super) fn finish(self) -> (String, Vec<usize>) {

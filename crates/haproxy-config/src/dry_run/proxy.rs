@@ -3,16 +3,16 @@
 use std::collections::BTreeMap;
 
 use super::lines::Lines;
-use super::{Difference, DryRun, Entrance, SOCKET};
-use crate::render::{Listener, is_about_blocks};
+use super::{DryRunDifference, DryRun, DryRunBind, SOCKET_VAR_PREFIX};
+use crate::render::{Listener, is_blocklist_line};
 use crate::text::{Section, plain_words};
 
 /// The log format: client port, termination state, frontend, backend, server, and the lines of the last `use_backend`
 /// rule and the last other rule that were evaluated.
-const LOG: &str = r#"    log-format "%cp %ts %f %b %s %[var(txn.hafleet_chosen_by)] %[var(txn.hafleet_ruled_by)]""#;
+const LOG_FORMAT: &str = r#"    log-format "%cp %ts %f %b %s %[var(txn.hafleet_chosen_by)] %[var(txn.hafleet_ruled_by)]""#;
 
 /// The keywords for server connections, connection limits and logging. A dry run drops them.
-const LEFT_OUT: [&str; 17] = [
+const DROPPED_KEYWORDS: [&str; 17] = [
     "bind-process",
     "default-server",
     "dispatch",
@@ -33,7 +33,7 @@ const LEFT_OUT: [&str; 17] = [
 ];
 
 /// The `option` names that are dropped for the same reasons.
-const LEFT_OUT_OPTIONS: [&str; 10] = [
+const DROPPED_OPTIONS: [&str; 10] = [
     "dontlog-normal",
     "dontlognull",
     "http_proxy",
@@ -47,11 +47,11 @@ const LEFT_OUT_OPTIONS: [&str; 10] = [
 ];
 
 /// The address of every server. HAProxy considers the server healthy, and fails to connect only after selecting it.
-const NOWHERE: &str = "unix@/nowhere";
+const UNREACHABLE_ADDRESS: &str = "unix@/nowhere";
 
 /// The state of a section while it is being rewritten.
 #[derive(Debug, Default)]
-struct State {
+struct SectionState {
     /// The backend of the last `use_backend` rule.
     target: Option<String>,
     /// Whether the section has `http-request` rules.
@@ -63,7 +63,7 @@ struct State {
 
 impl DryRun {
     /// Rewrites `section`. `listeners` holds the listeners of each `bind` line, by line number.
-    pub(super) fn proxy(
+    pub(super) fn rewrite_proxy(
         &mut self,
         lines: &mut Lines,
         section: &Section<'_>,
@@ -82,7 +82,7 @@ impl DryRun {
                 let words = plain_words(line);
                 words.first() == Some(&"bind") && words.contains(&"accept-proxy")
             });
-        let mut state = State::default();
+        let mut state = SectionState::default();
         for (number, line) in &section.lines {
             let words = plain_words(line);
             match words.as_slice() {
@@ -91,26 +91,26 @@ impl DryRun {
                         ".if" => state.depth += 1,
                         // The section itself is inside a conditional block that ends here.
                         ".endif" | ".else" | ".elif" if state.depth == 0 => {
-                            close(lines, section, &mut state);
+                            close_section(lines, section, &mut state);
                         }
                         ".endif" => state.depth -= 1,
                         _ => {}
                     }
-                    lines.take(*number, line);
+                    lines.copy(*number, line);
                 }
                 ["bind", ..] => {
                     if let Some(listeners) = listeners.get(number) {
-                        self.bind(lines, (*number, &words), section, listeners, certificate);
+                        self.rewrite_bind(lines, (*number, &words), section, listeners, certificate);
                     }
                 }
                 ["tcp-request", "connection", ..] if accepts_proxy_protocol => {}
-                _ => self.line(lines, (*number, line), &words, section, &mut state),
+                _ => self.rewrite_line(lines, (*number, line), &words, section, &mut state),
             }
         }
-        close(lines, section, &mut state);
+        close_section(lines, section, &mut state);
     }
 
-    fn bind(
+    fn rewrite_bind(
         &mut self,
         lines: &mut Lines,
         (number, words): (usize, &[&str]),
@@ -119,33 +119,33 @@ impl DryRun {
         certificate: &str,
     ) {
         let frontend = section.name().unwrap_or_default().to_owned();
-        let index = self.entrances.len();
-        let mut line = format!("    bind \"fd@${{{SOCKET}{index}}}\" accept-proxy");
+        let index = self.binds.len();
+        let mut line = format!("    bind \"fd@${{{SOCKET_VAR_PREFIX}{index}}}\" accept-proxy");
         if words.contains(&"ssl") {
             line.push_str(&format!(" ssl crt {certificate}"));
         }
         for pair in words.windows(2).filter(|pair| pair[0] == "name") {
             line.push_str(&format!(" name {}", pair[1]));
         }
-        lines.take(number, &line);
+        lines.copy(number, &line);
         if words.windows(2).any(|pair| pair == ["verify", "required"]) {
-            let difference = Difference::ClientCertificate;
+            let difference = DryRunDifference::ClientCertificate;
             self.differences
                 .push((frontend.clone(), number + 1, difference));
         }
-        self.entrances.push(Entrance {
+        self.binds.push(DryRunBind {
             frontend,
             listeners: listeners.to_vec(),
         });
     }
 
-    fn line(
+    fn rewrite_line(
         &mut self,
         lines: &mut Lines,
         (number, line): (usize, &str),
         words: &[&str],
         section: &Section<'_>,
-        state: &mut State,
+        state: &mut SectionState,
     ) {
         let name = section.name().unwrap_or_default();
         let mut record_difference = |difference| {
@@ -156,25 +156,25 @@ impl DryRun {
         match words {
             [] => {}
             ["no", "log", ..] | ["http-request", "set-log-level", ..] => {}
-            [word, ..] if LEFT_OUT.contains(word) => {}
+            [word, ..] if DROPPED_KEYWORDS.contains(word) => {}
             ["option", option, ..] | ["no", "option", option, ..]
-                if LEFT_OUT_OPTIONS.contains(option) => {}
+                if DROPPED_OPTIONS.contains(option) => {}
             ["http-request", action, ..] | ["tcp-request", _, action, ..]
                 if is_tracking(action) =>
             {
                 // The blocklist's counters do not affect any decision.
-                if !is_about_blocks(line) {
-                    record_difference(Difference::Count);
+                if !is_blocklist_line(line) {
+                    record_difference(DryRunDifference::Counter);
                 }
             }
             ["tcp-request", "connection" | "session", action, rest @ ..] => {
-                before_requests(lines, number, action, rest);
+                rewrite_connection_rule(lines, number, action, rest);
             }
             ["http-request" | "tcp-request", rest @ ..] => {
                 let action = rest.iter().find(|word| **word != "content");
                 let action = action.copied().unwrap_or_default();
                 if action.starts_with("do-resolve") || action == "send-spoe-group" {
-                    record_difference(Difference::Question);
+                    record_difference(DryRunDifference::ExternalLookup);
                 }
                 let is_http_rule = words.first() == Some(&"http-request");
                 state.has_rules |= is_http_rule;
@@ -189,35 +189,35 @@ impl DryRun {
                     )),
                     _ => {}
                 }
-                lines.take(number, line);
+                lines.copy(number, line);
             }
             ["redirect", ..] => {
-                let marker = noted("hafleet_ruled_by", number + 1);
+                let marker = line_marker("hafleet_ruled_by", number + 1);
                 lines.add(&format!("    redirect location / {marker}"));
-                lines.take(number, line);
+                lines.copy(number, line);
             }
             ["use_backend", target, ..] => {
                 if line.contains("rand(") || line.contains("hafleet_drawn") {
-                    record_difference(Difference::Share);
+                    record_difference(DryRunDifference::Percentage);
                 }
-                let marker = noted("hafleet_chosen_by", number + 1);
+                let marker = line_marker("hafleet_chosen_by", number + 1);
                 lines.add(&format!("    use_backend {target} {marker}"));
-                lines.take(number, line);
+                lines.copy(number, line);
                 state.target = Some((*target).to_owned());
             }
             ["default_backend", ..] => {
-                self.defaults.insert(name.to_owned(), number + 1);
-                lines.take(number, line);
+                self.default_backend_lines.insert(name.to_owned(), number + 1);
+                lines.copy(number, line);
             }
             ["server", server, _, rest @ ..] => {
-                lines.take(
+                lines.copy(
                     number,
-                    &format!("    server {server} {NOWHERE}{}", kept(rest)),
+                    &format!("    server {server} {UNREACHABLE_ADDRESS}{}", selection_options(rest)),
                 );
             }
             ["server-template", prefix, range, ..] => {
-                for index in numbers(range) {
-                    lines.take(number, &format!("    server {prefix}{index} {NOWHERE}"));
+                for index in template_range(range) {
+                    lines.copy(number, &format!("    server {prefix}{index} {UNREACHABLE_ADDRESS}"));
                 }
             }
             ["stick-table", rest @ ..] => {
@@ -225,25 +225,25 @@ impl DryRun {
                 let (before, after) = rest.split_at(peers_index.unwrap_or(rest.len()));
                 let after = after.get(2..).unwrap_or_default();
                 let words = [before, after].concat().join(" ");
-                lines.take(number, &format!("    stick-table {words}"));
+                lines.copy(number, &format!("    stick-table {words}"));
             }
             ["filter", "spoe", ..] => {
-                record_difference(Difference::Question);
-                lines.take(number, line);
+                record_difference(DryRunDifference::ExternalLookup);
+                lines.copy(number, line);
             }
-            _ => lines.take(number, line),
+            _ => lines.copy(number, line),
         }
     }
 }
 
 /// Returns a condition that never matches, but stores the line `number` in `variable`.
-fn noted(variable: &str, number: usize) -> String {
+fn line_marker(variable: &str, number: usize) -> String {
     format!("if {{ int({number}),set-var(txn.{variable}) -m found }} {{ always_false }}")
 }
 
 /// Rewrites a `tcp-request connection` or `session` rule. A rejection is deferred until the stream exists, so that it
 /// is logged.
-fn before_requests(lines: &mut Lines, number: usize, action: &str, rest: &[&str]) {
+fn rewrite_connection_rule(lines: &mut Lines, number: usize, action: &str, rest: &[&str]) {
     let condition_start = rest.iter().position(|word| ["if", "unless"].contains(word));
     let condition = rest.get(condition_start.unwrap_or(rest.len())..).unwrap_or_default();
     let condition = condition.join(" ");
@@ -251,14 +251,14 @@ fn before_requests(lines: &mut Lines, number: usize, action: &str, rest: &[&str]
         "expect-proxy" | "expect-netscaler-cip" => {}
         "reject" | "silent-drop" => {
             let line = number + 1;
-            lines.take(
+            lines.copy(
                 number,
                 &format!("    tcp-request session set-var(sess.hafleet_refused_by) int({line}) {condition}"),
             );
             lines
                 .add("    tcp-request session accept if { var(sess.hafleet_refused_by) -m found }");
         }
-        _ => lines.take(
+        _ => lines.copy(
             number,
             &format!("    tcp-request session {action} {}", rest.join(" ")),
         ),
@@ -266,7 +266,7 @@ fn before_requests(lines: &mut Lines, number: usize, action: &str, rest: &[&str]
 }
 
 /// Returns the server options that affect server selection.
-fn kept(options: &[&str]) -> String {
+fn selection_options(options: &[&str]) -> String {
     let mut kept = String::new();
     let mut options = options.iter();
     while let Some(option) = options.next() {
@@ -285,22 +285,22 @@ fn kept(options: &[&str]) -> String {
 
 /// Parses the range of a `server-template`, such as `3` or `2-5`. An invalid number counts as 1, and the range is
 /// capped at 1,000 servers.
-fn numbers(range: &str) -> std::ops::RangeInclusive<u32> {
+fn template_range(range: &str) -> std::ops::RangeInclusive<u32> {
     let (first, last) = range.split_once('-').unwrap_or(("1", range));
     let (first, last) = (first.parse().unwrap_or(1), last.parse().unwrap_or(1));
     first..=last.min(first.saturating_add(999))
 }
 
 /// Appends the dry run's own settings to the section, unless that was already done.
-fn close(lines: &mut Lines, section: &Section<'_>, state: &mut State) {
+fn close_section(lines: &mut Lines, section: &Section<'_>, state: &mut SectionState) {
     if std::mem::replace(&mut state.is_closed, true) || section.kind() == "defaults" {
         return;
     }
     if section.kind() != "backend" {
         lines.add("    log stdout format raw local0");
-        lines.add(LOG);
+        lines.add(LOG_FORMAT);
         if let Some(target) = &state.target {
-            let reset_marker = noted("hafleet_chosen_by", 0);
+            let reset_marker = line_marker("hafleet_chosen_by", 0);
             lines.add(&format!("    use_backend {target} {reset_marker}"));
         }
     }

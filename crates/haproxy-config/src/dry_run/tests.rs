@@ -1,7 +1,7 @@
 use super::*;
 
 fn run(text: &str) -> DryRun {
-    DryRun::of(text, "/c.pem")
+    DryRun::new(text, "/c.pem")
 }
 
 #[test]
@@ -70,9 +70,9 @@ backend app
     assert_eq!(run.text, expected);
     let line = expected.lines().position(|line| line.contains("deny if"));
     assert_eq!(run.lines[line.unwrap()], 17);
-    assert_eq!(run.default_of("web"), Some(19));
+    assert_eq!(run.default_backend_line("web"), Some(19));
     let differences: Vec<_> = run.differences(["web", "app"]).collect();
-    let expected = [(14, Difference::ClientCertificate), (16, Difference::Count)];
+    let expected = [(14, DryRunDifference::ClientCertificate), (16, DryRunDifference::Counter)];
     assert_eq!(differences, expected);
 }
 
@@ -98,7 +98,7 @@ fn selects_the_socket_by_port_and_address() {
     let run = run(text);
     let socket = |port, to: &str| {
         let to = (!to.is_empty()).then(|| to.parse().unwrap());
-        run.entrance(port, to)
+        run.bind(port, to)
     };
     assert_eq!(socket(80, ""), Ok(0));
     assert_eq!(socket(80, "192.0.2.2"), Ok(3));

@@ -5,7 +5,7 @@ use hafleet_model::spec::load_balancer::{Listener, Policy, SECURITY_POLICIES};
 use hafleet_model::spec::{LoadBalancer, TlsVersion};
 
 /// The ciphers of `ELBSecurityPolicy-TLS-1-2-2017-01`, in order of preference.
-const OF_2017: [&str; 12] = [
+const TLS_1_2_2017_CIPHERS: [&str; 12] = [
     "ECDHE-ECDSA-AES128-GCM-SHA256",
     "ECDHE-RSA-AES128-GCM-SHA256",
     "ECDHE-ECDSA-AES128-SHA256",
@@ -22,7 +22,7 @@ const OF_2017: [&str; 12] = [
 
 /// The additional ciphers of the other policies. Policies before 2016-08 list more, but those are insecure and OpenSSL
 /// has removed them.
-const OLDER: [&str; 6] = [
+const LEGACY_CIPHERS: [&str; 6] = [
     "ECDHE-ECDSA-AES128-SHA",
     "ECDHE-RSA-AES128-SHA",
     "ECDHE-RSA-AES256-SHA",
@@ -32,47 +32,47 @@ const OLDER: [&str; 6] = [
 ];
 
 /// OpenSSL rejects TLS 1.0 and 1.1 at any higher security level.
-const OLD_VERSIONS: &str = "@SECLEVEL=0";
+const LEGACY_SECURITY_LEVEL: &str = "@SECLEVEL=0";
 
-type At<'s> = (&'s LoadBalancer, &'s Listener);
+type BalancerListener<'s> = (&'s LoadBalancer, &'s Listener);
 
 /// Returns the oldest TLS version that all `listeners` on a shared port allow.
-pub(super) fn min_version<'s>(listeners: impl Iterator<Item = At<'s>>) -> TlsVersion {
-    let versions = listeners.map(|listener| of_listener(listener).0);
+pub(super) fn min_version<'s>(listeners: impl Iterator<Item = BalancerListener<'s>>) -> TlsVersion {
+    let versions = listeners.map(|listener| listener_tls_settings(listener).0);
     versions.max().unwrap_or_default()
 }
 
 /// Returns the ciphers that all `listeners` allow, as an OpenSSL cipher string, or `None` if no policy restricts them.
-pub(super) fn ciphers<'s>(listeners: impl Iterator<Item = At<'s>> + Clone) -> Option<String> {
+pub(super) fn ciphers<'s>(listeners: impl Iterator<Item = BalancerListener<'s>> + Clone) -> Option<String> {
     let mut cipher_lists = listeners
         .clone()
-        .map(|listener| of_listener(listener).1)
+        .map(|listener| listener_tls_settings(listener).1)
         .filter(|ciphers| !ciphers.is_empty());
     let mut common = cipher_lists.next()?;
     for others in cipher_lists {
         common.retain(|cipher| others.contains(cipher));
     }
     let allows_legacy_tls = min_version(listeners) < TlsVersion::V1_2;
-    common.extend(allows_legacy_tls.then_some(OLD_VERSIONS));
+    common.extend(allows_legacy_tls.then_some(LEGACY_SECURITY_LEVEL));
     Some(common.join(":"))
 }
 
-fn of_listener((balancer, listener): At<'_>) -> (TlsVersion, Vec<&str>) {
-    let policy = balancer.security(listener);
-    policy.map_or_else(|| (TlsVersion::V1_2, OF_2017.to_vec()), offered)
+fn listener_tls_settings((balancer, listener): BalancerListener<'_>) -> (TlsVersion, Vec<&str>) {
+    let policy = balancer.security_policy(listener);
+    policy.map_or_else(|| (TlsVersion::V1_2, TLS_1_2_2017_CIPHERS.to_vec()), policy_tls_settings)
 }
 
 /// Returns the minimum TLS version and the ciphers of `policy`. AWS has one attribute per cipher, under its OpenSSL
 /// name. An empty list means OpenSSL's defaults.
-pub fn offered(policy: &Policy) -> (TlsVersion, Vec<&str>) {
+pub fn policy_tls_settings(policy: &Policy) -> (TlsVersion, Vec<&str>) {
     let predefined = Some(policy.name.as_str()).filter(|name| SECURITY_POLICIES.contains(name));
     let reference = policy.attribute(Policy::REFERENCE).or(predefined);
-    let all = || [OF_2017.as_slice(), OLDER.as_slice()].concat();
+    let all = || [TLS_1_2_2017_CIPHERS.as_slice(), LEGACY_CIPHERS.as_slice()].concat();
     match reference {
         Some("ELBSecurityPolicy-TLS-1-1-2017-01") => (TlsVersion::V1_1, all()),
         // An unknown policy name gets the strictest settings.
         Some(name) if name == SECURITY_POLICIES[0] || !SECURITY_POLICIES.contains(&name) => {
-            (TlsVersion::V1_2, OF_2017.to_vec())
+            (TlsVersion::V1_2, TLS_1_2_2017_CIPHERS.to_vec())
         }
         Some(_) => (TlsVersion::V1_0, all()),
         None => {
@@ -122,7 +122,7 @@ mod tests {
         }
     }
 
-    fn of(balancers: &[&LoadBalancer]) -> (TlsVersion, Option<String>) {
+    fn tls_settings(balancers: &[&LoadBalancer]) -> (TlsVersion, Option<String>) {
         let listeners = balancers.iter().map(|item| (*item, &item.listeners[0]));
         (min_version(listeners.clone()), ciphers(listeners))
     }
@@ -131,15 +131,15 @@ mod tests {
     fn policies_choose_versions_and_ciphers() {
         let reference = "Reference-Security-Policy";
         let strict = listener("mine", &[(reference, "ELBSecurityPolicy-TLS-1-2-2017-01")]);
-        let (version, cipher_string) = of(&[&strict]);
+        let (version, cipher_string) = tls_settings(&[&strict]);
         assert_eq!(version, TlsVersion::V1_2);
-        assert_eq!(cipher_string.unwrap(), OF_2017.join(":"));
+        assert_eq!(cipher_string.unwrap(), TLS_1_2_2017_CIPHERS.join(":"));
         let old = listener("ELBSecurityPolicy-2016-08", &[]);
-        let (version, cipher_string) = of(&[&old]);
+        let (version, cipher_string) = tls_settings(&[&old]);
         assert_eq!(version, TlsVersion::V1_0);
         assert!(cipher_string.unwrap().ends_with("AES256-SHA:@SECLEVEL=0"));
         // Listeners that share a port get the intersection of their policies.
-        assert_eq!(of(&[&old, &strict]).0, TlsVersion::V1_2);
+        assert_eq!(tls_settings(&[&old, &strict]).0, TlsVersion::V1_2);
         let custom = [
             ("Protocol-TLSv1.2", "true"),
             ("AES128-SHA256", "true"),
@@ -149,11 +149,11 @@ mod tests {
         ];
         let custom = listener("own", &custom);
         assert_eq!(
-            of(&[&custom]),
+            tls_settings(&[&custom]),
             (TlsVersion::V1_2, Some("AES128-SHA256".into()))
         );
-        assert_eq!(of(&[&old, &custom]).1.as_deref(), Some("AES128-SHA256"));
-        assert_eq!(of(&[&listener("none", &[])]).1, None);
+        assert_eq!(tls_settings(&[&old, &custom]).1.as_deref(), Some("AES128-SHA256"));
+        assert_eq!(tls_settings(&[&listener("none", &[])]).1, None);
         // Without a policy, or with an unknown policy in a stored spec, legacy versions and ciphers are disabled.
         let mut bare = listener("none", &[]);
         bare.policies.clear();
@@ -164,7 +164,7 @@ mod tests {
                 &[(reference, "ELBSecurityPolicy-TLS13-1-2-2021-06")],
             ),
         ] {
-            assert_eq!(of(&[&secure]), (TlsVersion::V1_2, Some(OF_2017.join(":"))));
+            assert_eq!(tls_settings(&[&secure]), (TlsVersion::V1_2, Some(TLS_1_2_2017_CIPHERS.join(":"))));
         }
     }
 }

@@ -10,19 +10,19 @@ use std::sync::Arc;
 
 use hafleet_model::Spec;
 use hafleet_model::spec::load_balancer::{
-    Instance, Listener, Policy, Protocol, certificate_name, is_cookie,
+    Instance, Listener, Policy, Protocol, certificate_name, is_valid_cookie_name,
 };
 use hafleet_model::spec::{
     Backend, Bind, BindAddress, BindTls, ClientVerify, Cookie, DiscoveredServers, Ec2Source,
-    Finding, Findings, Frontend, HealthCheck, HealthCheckType, LoadBalancer, LoadedSpec, Mode,
-    Route, Server, ServerTls, Source, TimeSpan, Timeouts, collisions,
+    Diagnostic, Diagnostics, Frontend, HealthCheck, HealthCheckType, LoadBalancer, LoadedSpec, Mode,
+    Route, Server, ServerTls, Source, TimeSpan, Timeouts, name_and_bind_conflicts,
 };
 
 use super::ciphers::{ciphers, min_version};
 use super::log_format;
 
 /// The maximum number of values in one EC2 filter.
-const MAX_IDS: usize = 200;
+const MAX_FILTER_VALUES: usize = 200;
 
 /// Returns `spec` with the frontends and backends of its load balancers appended.
 pub fn expanded(spec: &Spec) -> Cow<'_, Spec> {
@@ -39,13 +39,13 @@ pub fn expanded(spec: &Spec) -> Cow<'_, Spec> {
 ///
 /// # Errors
 /// Returns a diagnostic for each conflict.
-pub fn examine(loaded: &LoadedSpec) -> Result<(), Findings> {
+pub fn check_conflicts(loaded: &LoadedSpec) -> Result<(), Diagnostics> {
     if loaded.spec.load_balancers.is_empty() {
         return Ok(());
     }
     let mut expanded_spec = loaded.spec.clone();
     let mut diagnostics = expand(&mut expanded_spec);
-    diagnostics.extend(collisions(&expanded_spec).into_iter().map(|diagnostic| Finding {
+    diagnostics.extend(name_and_bind_conflicts(&expanded_spec).into_iter().map(|diagnostic| Diagnostic {
         path: "load_balancers".to_owned(),
         ..diagnostic
     }));
@@ -53,20 +53,20 @@ pub fn examine(loaded: &LoadedSpec) -> Result<(), Findings> {
         return Ok(());
     }
     let located = diagnostics.into_iter().map(|diagnostic| loaded.locate(diagnostic));
-    Err(Findings::truncated(located))
+    Err(Diagnostics::truncated(located))
 }
 
 /// Adds the frontends and backends of the load balancers to `spec`. Conflicting listeners are skipped and returned as
 /// diagnostics.
-fn expand(spec: &mut Spec) -> Vec<Finding> {
+fn expand(spec: &mut Spec) -> Vec<Diagnostic> {
     let mut diagnostics = Vec::new();
-    let mut ports: BTreeMap<u16, Vec<Place>> = BTreeMap::new();
+    let mut ports: BTreeMap<u16, Vec<ListenerPosition>> = BTreeMap::new();
     for (balancer_index, balancer) in spec.load_balancers.iter().enumerate() {
         for (listener_index, listener) in balancer.listeners.iter().enumerate() {
-            let position = Place { at: balancer_index, index: listener_index };
+            let position = ListenerPosition { balancer_index, listener_index };
             let others = ports.entry(listener.port).or_default();
-            match position.fault(spec, others) {
-                Some(conflict) => diagnostics.push(Finding::new(format!("{}.port", position.path()), conflict)),
+            match position.port_conflict(spec, others) {
+                Some(conflict) => diagnostics.push(Diagnostic::new(format!("{}.port", position.path()), conflict)),
                 None => others.push(position),
             }
         }
@@ -88,25 +88,25 @@ fn expand(spec: &mut Spec) -> Vec<Finding> {
 
 /// The position of a listener in the spec.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-struct Place {
-    at: usize,
-    index: usize,
+struct ListenerPosition {
+    balancer_index: usize,
+    listener_index: usize,
 }
 
-impl Place {
+impl ListenerPosition {
     fn path(self) -> String {
-        format!("load_balancers[{}].listeners[{}]", self.at, self.index)
+        format!("load_balancers[{}].listeners[{}]", self.balancer_index, self.listener_index)
     }
 
-    fn of(self, spec: &Spec) -> (&LoadBalancer, &Listener) {
-        let balancer = &spec.load_balancers[self.at];
-        (balancer, &balancer.listeners[self.index])
+    fn resolve(self, spec: &Spec) -> (&LoadBalancer, &Listener) {
+        let balancer = &spec.load_balancers[self.balancer_index];
+        (balancer, &balancer.listeners[self.listener_index])
     }
 
     /// Returns the reason why this listener cannot share its port with `others`, if any.
-    fn fault(self, spec: &Spec, others: &[Self]) -> Option<String> {
-        let (balancer, listener) = self.of(spec);
-        let (first, first_listener) = others.first()?.of(spec);
+    fn port_conflict(self, spec: &Spec, others: &[Self]) -> Option<String> {
+        let (balancer, listener) = self.resolve(spec);
+        let (first, first_listener) = others.first()?.resolve(spec);
         let port = listener.port;
         if first.name == balancer.name {
             return Some(format!("port {port} has a listener already"));
@@ -133,8 +133,8 @@ fn seconds(seconds: u16) -> TimeSpan {
     TimeSpan::from_secs(u32::from(seconds))
 }
 
-fn frontend(spec: &Spec, port: u16, positions: &[Place]) -> Frontend {
-    let listeners = || positions.iter().map(|position| position.of(spec));
+fn frontend(spec: &Spec, port: u16, positions: &[ListenerPosition]) -> Frontend {
+    let listeners = || positions.iter().map(|position| position.resolve(spec));
     let protocol = listeners()
         .next()
         .map_or(Protocol::Http, |(_, listener)| listener.protocol);
@@ -159,7 +159,7 @@ fn frontend(spec: &Spec, port: u16, positions: &[Place]) -> Frontend {
         }
     });
     let backend_name =
-        |(balancer, listener): (&LoadBalancer, &Listener)| balancer.backend(listener.port);
+        |(balancer, listener): (&LoadBalancer, &Listener)| balancer.backend_name(listener.port);
     let mut routes = Vec::new();
     if positions.len() > 1 {
         for (balancer, listener) in listeners() {
@@ -187,7 +187,7 @@ fn frontend(spec: &Spec, port: u16, positions: &[Place]) -> Frontend {
     };
     let mut logs = listeners().filter_map(|(balancer, _)| balancer.attributes.access_log.as_ref());
     if logs.any(|log| log.enabled) {
-        raw.extend(log_format::lines(mode == Mode::Http));
+        raw.extend(log_format::directives(mode == Mode::Http));
     }
     Frontend {
         binds: vec![Bind {
@@ -209,8 +209,8 @@ fn frontend(spec: &Spec, port: u16, positions: &[Place]) -> Frontend {
     }
 }
 
-fn backend(spec: &Spec, position: Place) -> Backend {
-    let (balancer, listener) = position.of(spec);
+fn backend(spec: &Spec, position: ListenerPosition) -> Backend {
+    let (balancer, listener) = position.resolve(spec);
     let protocol = listener.instance_protocol();
     let is_http = listener.protocol.is_http();
     let tls = protocol.is_tls().then_some(ServerTls {
@@ -241,7 +241,7 @@ fn backend(spec: &Spec, position: Place) -> Backend {
     let mut servers = Vec::new();
     let mut ids = Vec::new();
     for instance in &balancer.instances {
-        match Instance::read(instance) {
+        match Instance::parse(instance) {
             Some(Instance::Ec2(id)) => ids.push(id.to_owned()),
             Some(Instance::Address(address)) => servers.push(Arc::new(server(instance, address))),
             Some(Instance::Named(name)) => {
@@ -274,7 +274,7 @@ fn backend(spec: &Spec, position: Place) -> Backend {
         without_weight.into_iter().chain([source]).map(Source::Ec2)
     };
     ids.sort();
-    let by_id = ids.chunks(MAX_IDS).flat_map(|ids| {
+    let by_id = ids.chunks(MAX_FILTER_VALUES).flat_map(|ids| {
         ec2(Ec2Source {
             filters: [("instance-id".to_owned(), ids.to_vec())].into(),
             ..Ec2Source::default()
@@ -287,7 +287,7 @@ fn backend(spec: &Spec, position: Place) -> Backend {
         })
     });
     let (cookie, raw) = stickiness(balancer, listener);
-    let check = balancer.check();
+    let check = balancer.effective_health_check();
     let idle = seconds(balancer.attributes.idle_timeout);
     Backend {
         balance: match is_http {
@@ -332,7 +332,7 @@ fn backend(spec: &Spec, position: Place) -> Backend {
         servers,
         raw,
         ..Backend::new(
-            balancer.backend(listener.port),
+            balancer.backend_name(listener.port),
             match is_http {
                 true => Mode::Http,
                 false => Mode::Tcp,
@@ -365,7 +365,7 @@ fn stickiness(balancer: &LoadBalancer, listener: &Listener) -> (Option<Cookie>, 
         Some(policy) => {
             let name = policy
                 .attribute("CookieName")
-                .filter(|name| is_cookie(name));
+                .filter(|name| is_valid_cookie_name(name));
             let line = name.map(|name| format!("cookie {name} prefix nocache"));
             (None, line.into_iter().collect())
         }

@@ -2,7 +2,7 @@ use hafleet_model::spec::load;
 
 use super::*;
 
-const TWO: &str = "
+const TWO_BALANCERS: &str = "
 version: 1
 dns: {records: [{zone: example.com, name: '*.lb.example.com'}]}
 backends: [{name: app, servers: [{name: web1, address: 192.0.2.1, port: 80}]}]
@@ -16,19 +16,19 @@ load_balancers:
   policies: [{name: app, type: AppCookieStickinessPolicyType, attributes: [{name: CookieName, value: JSESSIONID}]}]
 ";
 
-fn whole(text: &str) -> Spec {
+fn load_expanded(text: &str) -> Spec {
     let loaded = load(text).unwrap_or_else(|diagnostics| panic!("{diagnostics}"));
     expanded(&loaded.spec).into_owned()
 }
 
-fn fault(text: &str) -> String {
-    let result = load(text).and_then(|loaded| examine(&loaded));
+fn validation_error(text: &str) -> String {
+    let result = load(text).and_then(|loaded| check_conflicts(&loaded));
     result.unwrap_err().to_string()
 }
 
 #[test]
 fn shared_port_routes_by_host() {
-    let spec = whole(TWO);
+    let spec = load_expanded(TWO_BALANCERS);
     let names: Vec<_> = spec
         .frontends
         .iter()
@@ -52,7 +52,7 @@ fn shared_port_routes_by_host() {
 
 #[test]
 fn instances_become_ec2_sources_or_static_servers() {
-    let spec = whole(TWO);
+    let spec = load_expanded(TWO_BALANCERS);
     let backend = &spec.backends[1];
     let servers = backend.servers.iter();
     let servers: Vec<_> = servers
@@ -102,23 +102,23 @@ fn invalid_load_balancers_are_rejected_with_their_path() {
         ("protocol: tcp", "protocol: ssl", "an SSL listener requires a certificate"),
         ("web1, 192", "'web 1', 192", "is not a valid instance"),
     ] {
-        let text = TWO.replace(from, to).replace("'*.lb.", "'lb.");
-        let error = fault(&text);
+        let text = TWO_BALANCERS.replace(from, to).replace("'*.lb.", "'lb.");
+        let error = validation_error(&text);
         assert!(error.contains(expected), "{error}");
         assert!(error.contains("load_balancers["), "{error}");
     }
     let with_frontend = "frontends: [{name: web, binds: [{port: 80}], default_backend: app}]\nbackends:";
-    let error = fault(&TWO.replace("backends:", with_frontend));
+    let error = validation_error(&TWO_BALANCERS.replace("backends:", with_frontend));
     assert!(error.contains("port 80"), "{error}");
 }
 
 #[test]
 fn excluded_subnets_get_a_leading_zero_weight_source() {
-    let text = TWO.replace(
+    let text = TWO_BALANCERS.replace(
         "  instances:",
         "  auto_scaling_group: web\n  except_subnets: [subnet-1]\n  instances:",
     );
-    let spec = whole(&text);
+    let spec = load_expanded(&text);
     let sources = spec.backends[1].sources.iter();
     let sources: Vec<_> = sources
         .map(|source| match source {
@@ -133,7 +133,7 @@ fn excluded_subnets_get_a_leading_zero_weight_source() {
 #[test]
 fn health_checks_use_target_protocol() {
     let tls = |listener: &str, target: &str| {
-        let spec = whole(&format!(
+        let spec = load_expanded(&format!(
             "version: 1\nload_balancers:\n- name: shop\n  listeners: [{{port: 81, {listener}}}]\n  health_check: {{target: '{target}', interval: 30, timeout: 5, unhealthy_threshold: 2, healthy_threshold: 10}}\n"
         ));
         let check = spec.backends[0].health_check.clone().unwrap();

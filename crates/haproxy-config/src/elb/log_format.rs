@@ -1,7 +1,7 @@
 //! The log format from which the ELB gateway writes access logs.
 
 /// Returns the frontend directives that log each HTTP request, or each connection in TCP mode.
-pub(super) fn lines(is_http: bool) -> Vec<String> {
+pub(super) fn directives(is_http: bool) -> Vec<String> {
     let log = r#"log "${HAFLEET_LOGS}" len 16384 format raw local0 info info"#;
     let common = r#""backend":"%b","at":%Ts,"ms":"%ms","client":"%ci:%cp","server":"%si:%sp","queue":%Tw,"connect":%Tc,"received":%U,"sent":%B,"cipher":"%sslc","tls":"%sslv""#;
     let request = r#""request":%TR,"response":%Tr,"status":%ST,"method":"%[capture.req.method,json(utf8s)]","uri":"%[capture.req.uri,json(utf8s)]","version":"%[capture.req.ver,json(utf8s)]","host":"%[capture.req.hdr(0),json(utf8s)]","agent":"%[capture.req.hdr(1),json(utf8s)]""#;

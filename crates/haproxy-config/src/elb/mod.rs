@@ -1,8 +1,8 @@
-//! Expands the spec's `load_balancers` into frontends and backends. [`places`] selects the instances that become their servers.
+//! Expands the spec's `load_balancers` into frontends and backends. [`instances`] selects the instances that become their servers.
 
 pub mod ciphers;
 mod expand;
 mod log_format;
-pub mod places;
+pub mod instances;
 
-pub use expand::{examine, expanded};
+pub use expand::{check_conflicts, expanded};

@@ -5,51 +5,51 @@ use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
 use serde_json::{Map, Value, json};
 
-use super::{Tls, plain};
+use super::{TlsContext, as_strs};
 use crate::text;
 
 /// HAProxy's default minimum TLS version (Configuration Manual, section 5.1, `ssl-min-ver`).
-const OLDEST: &str = "TLSv1.2";
+const DEFAULT_MIN_VERSION: &str = "TLSv1.2";
 
 /// A parsed `bind` line.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(super) struct BindWords {
+pub(super) struct ParsedBind {
     /// Each address with its port. A dual-stack socket has an entry for each family.
-    pub(super) places: BTreeSet<String>,
+    pub(super) endpoints: BTreeSet<String>,
     /// The options and their values, as written.
     pub(super) options: Vec<String>,
 }
 
 /// The addresses that one entry of a `bind` line covers.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-enum Place {
-    Both,
-    One(IpAddr),
+enum ListenAddress {
+    DualStack,
+    Single(IpAddr),
 }
 
-impl BindWords {
+impl ParsedBind {
     /// Parses the words after `bind`.
     pub(super) fn new(words: &[String]) -> Self {
         let (addresses, options) = words
             .split_first()
             .map_or(("", words), |(first, rest)| (first.as_str(), rest));
-        let (options, _) = without_name(options);
+        let (options, _) = split_name(options);
         let has_option = |word: &str| options.iter().any(|option| option == word);
         let parsed = addresses
             .split(',')
-            .map(|address| place(address, has_option("v4v6"), has_option("v6only")));
+            .map(|address| parse_address(address, has_option("v4v6"), has_option("v6only")));
         let parsed: Option<Vec<_>> = parsed.collect();
         let Some(parsed) = parsed else {
             return Self {
-                places: BTreeSet::from([addresses.to_owned()]),
+                endpoints: BTreeSet::from([addresses.to_owned()]),
                 options,
             };
         };
         let endpoints = parsed.into_iter().flat_map(|(listen_address, port)| {
             let wildcards: [IpAddr; 2] = [Ipv4Addr::UNSPECIFIED.into(), Ipv6Addr::UNSPECIFIED.into()];
             let addresses = match listen_address {
-                Place::Both => wildcards.to_vec(),
-                Place::One(address) => vec![address],
+                ListenAddress::DualStack => wildcards.to_vec(),
+                ListenAddress::Single(address) => vec![address],
             };
             addresses
                 .into_iter()
@@ -58,15 +58,15 @@ impl BindWords {
         let mut options = options;
         options.retain(|word| !["v4v6", "v6only"].contains(&word.as_str()));
         Self {
-            places: endpoints.collect(),
+            endpoints: endpoints.collect(),
             options,
         }
     }
 
     /// Makes defaults explicit and sorts the options, for comparison.
-    pub(super) fn concluded(mut self, tls: &Tls<'_>) -> Self {
+    pub(super) fn normalized(mut self, tls: &TlsContext<'_>) -> Self {
         let has = |word: &str| self.options.iter().any(|option| option == word);
-        if let Some(min_version) = tls.oldest.filter(|_| has("ssl") && !has("ssl-min-ver")) {
+        if let Some(min_version) = tls.min_version.filter(|_| has("ssl") && !has("ssl-min-ver")) {
             let explicit = ["ssl-min-ver", min_version].map(str::to_owned);
             self.options.extend(explicit);
         }
@@ -76,7 +76,7 @@ impl BindWords {
 }
 
 /// Splits off the bind's `name`. It only labels the bind in statistics, and the spec has no field for it.
-pub(super) fn without_name(options: &[String]) -> (Vec<String>, Option<String>) {
+pub(super) fn split_name(options: &[String]) -> (Vec<String>, Option<String>) {
     let index = options.iter().position(|word| word == "name");
     let mut options = options.to_vec();
     let name_index = index.filter(|index| index + 1 < options.len());
@@ -85,14 +85,14 @@ pub(super) fn without_name(options: &[String]) -> (Vec<String>, Option<String>) 
 }
 
 /// Parses one address of a bind. hafleet renders a dual-stack socket as two sockets, which clients cannot distinguish.
-fn place(text: &str, is_v4v6: bool, is_v6only: bool) -> Option<(Place, u16)> {
+fn parse_address(text: &str, is_v4v6: bool, is_v6only: bool) -> Option<(ListenAddress, u16)> {
     // An address with a protocol prefix is kept as written.
-    let (address, port) = text::place(text).filter(|_| !text.contains('@'))?;
+    let (address, port) = text::parse_socket_address(text).filter(|_| !text.contains('@'))?;
     let listen_address = match address == Ipv6Addr::UNSPECIFIED {
-        true if is_v4v6 => Place::Both,
+        true if is_v4v6 => ListenAddress::DualStack,
         // Whether this socket accepts IPv4 depends on the machine.
         true if !is_v6only => return None,
-        _ => Place::One(address),
+        _ => ListenAddress::Single(address),
     };
     Some((listen_address, port))
 }
@@ -104,11 +104,11 @@ fn place(text: &str, is_v4v6: bool, is_v6only: bool) -> Option<(Place, u16)> {
 pub(super) fn to_spec(
     words: &[String],
     is_http: bool,
-    tls: &Tls<'_>,
+    tls: &TlsContext<'_>,
 ) -> Result<Vec<Value>, String> {
     let (addresses, options) = words.split_first().ok_or("the bind has no address")?;
-    let (options, _) = without_name(options);
-    let options = plain(&options);
+    let (options, _) = split_name(options);
+    let options = as_strs(&options);
     let (is_v4v6, is_v6only) = (options.contains(&"v4v6"), options.contains(&"v6only"));
     let tls_options: Vec<_> = options
         .iter()
@@ -120,14 +120,14 @@ pub(super) fn to_spec(
         shared_fields.insert("accept_proxy".into(), json!(true));
     }
     if !tls_options.is_empty() {
-        shared_fields.insert("tls".into(), encryption(&tls_options, is_http, tls)?);
+        shared_fields.insert("tls".into(), tls_field(&tls_options, is_http, tls)?);
     }
     let binds = addresses.split(',').map(|address| {
-        let (listen_address, port) = place(address, is_v4v6, is_v6only).ok_or_else(|| {
+        let (listen_address, port) = parse_address(address, is_v4v6, is_v6only).ok_or_else(|| {
             format!("a structured bind needs a single port and an optional IP address, not `{address}`")
         })?;
         let mut bind = Map::new();
-        if let Place::One(address) = listen_address {
+        if let ListenAddress::Single(address) = listen_address {
             bind.insert("address".into(), json!(address.to_string()));
         }
         bind.insert("port".into(), json!(port));
@@ -138,9 +138,9 @@ pub(super) fn to_spec(
 }
 
 /// Converts TLS `options` to a bind's `tls` field.
-fn encryption(options: &[&str], is_http: bool, tls: &Tls<'_>) -> Result<Value, String> {
+fn tls_field(options: &[&str], is_http: bool, tls: &TlsContext<'_>) -> Result<Value, String> {
     let (mut certificates, mut protocols, mut ca_file) = (Vec::new(), Vec::new(), None);
-    let (mut has_ssl, mut is_verified, mut min_version) = (false, false, tls.oldest);
+    let (mut has_ssl, mut is_verified, mut min_version) = (false, false, tls.min_version);
     let mut ciphers = None;
     let mut rest = options.iter().copied();
     while let Some(word) = rest.next() {
@@ -150,11 +150,11 @@ fn encryption(options: &[&str], is_http: bool, tls: &Tls<'_>) -> Result<Value, S
         };
         match word {
             "ssl" => has_ssl = true,
-            "crt" => certificates.push(tls.name_of(value()?)?),
+            "crt" => certificates.push(tls.certificate_name(value()?)?),
             "alpn" => protocols = value()?.split(',').collect(),
             "ssl-min-ver" => min_version = Some(value()?),
             "ciphers" => ciphers = Some(value()?),
-            "ca-file" => ca_file = Some(tls.name_of(value()?)?),
+            "ca-file" => ca_file = Some(tls.certificate_name(value()?)?),
             "verify" if value()? == "required" => is_verified = true,
             _ => return Err(format!("`{word}` has no spec field")),
         }
@@ -174,7 +174,7 @@ fn encryption(options: &[&str], is_http: bool, tls: &Tls<'_>) -> Result<Value, S
     if protocols != default_alpn {
         fields.insert("alpn".into(), json!(protocols));
     }
-    if min_version != OLDEST {
+    if min_version != DEFAULT_MIN_VERSION {
         fields.insert("min_version".into(), json!(min_version));
     }
     if let Some(ciphers) = ciphers {
@@ -188,7 +188,7 @@ fn encryption(options: &[&str], is_http: bool, tls: &Tls<'_>) -> Result<Value, S
 
 /// Returns the default minimum TLS version from the `ssl-default-bind-options`, or `None` if they use `no-tlsv…`,
 /// `no-sslv…` or `force-…`.
-pub(super) fn oldest<'w>(options: &[&'w str]) -> Option<&'w str> {
+pub(super) fn default_min_version<'w>(options: &[&'w str]) -> Option<&'w str> {
     let mut settings = options.windows(2).filter(|pair| pair[0] == "ssl-min-ver");
     let has_legacy_options = options.iter().any(|word| {
         word.starts_with("no-tlsv") || word.starts_with("no-sslv") || word.starts_with("force-")
@@ -196,6 +196,6 @@ pub(super) fn oldest<'w>(options: &[&'w str]) -> Option<&'w str> {
     match settings.next() {
         _ if has_legacy_options => None,
         Some(pair) => Some(pair[1]),
-        None => Some(OLDEST),
+        None => Some(DEFAULT_MIN_VERSION),
     }
 }

@@ -5,17 +5,17 @@ use std::collections::{BTreeMap, BTreeSet};
 use hafleet_model::spec;
 use serde_json::{Map, Value, json};
 
-use super::process::{self, Heirs};
-use super::proxies::{self, Inherited};
-use super::{Kept, SectionName, Tls};
+use super::global_defaults::{self, DefaultsContext};
+use super::proxies::{self, InheritedSettings};
+use super::{ImportNote, SectionName, TlsContext};
 use crate::text::{Inheritance, Section, plain_words};
 
 /// Returns, for each section, the index of the `defaults` section that it inherits from.
-fn inherited(sections: &[Section<'_>]) -> Vec<Option<usize>> {
+fn defaults_indices(sections: &[Section<'_>]) -> Vec<Option<usize>> {
     let mut inheritance = Inheritance::<Option<usize>>::default();
     let indices = sections.iter().enumerate().map(|(index, section)| {
-        let from = inheritance.of(section);
-        inheritance.note(section, &Some(index));
+        let from = inheritance.inherited_by(section);
+        inheritance.record(section, &Some(index));
         from
     });
     indices.collect()
@@ -23,7 +23,7 @@ fn inherited(sections: &[Section<'_>]) -> Vec<Option<usize>> {
 
 /// Returns the `defaults` section that most frontends and backends inherit from. Without such sections, `listen`
 /// sections decide. In a file without proxies, it is the last `defaults` section.
-fn of_most(sections: &[Section<'_>], inherits: &[Option<usize>]) -> Option<usize> {
+fn most_used_defaults(sections: &[Section<'_>], inherits: &[Option<usize>]) -> Option<usize> {
     let most_used_by = |kinds: &[&str]| {
         let mut counts: BTreeMap<Option<usize>, usize> = BTreeMap::new();
         for (section, from) in sections.iter().zip(inherits) {
@@ -43,35 +43,35 @@ fn of_most(sections: &[Section<'_>], inherits: &[Option<usize>]) -> Option<usize
 }
 
 /// An import in progress.
-pub(super) struct Draft<'t> {
-    tls: Tls<'t>,
+pub(super) struct ImportDraft<'t> {
+    tls: TlsContext<'t>,
     sections: Vec<Section<'t>>,
     inherits: Vec<Option<usize>>,
     /// The index of the `defaults` section that becomes the spec's `defaults`.
     base: Option<usize>,
     /// The reason for each section that is kept as raw text, by index.
-    kept: BTreeMap<usize, String>,
+    raw_sections: BTreeMap<usize, String>,
     /// Whether any line uses bind names through `so_name`.
-    reads_names: bool,
+    uses_bind_names: bool,
 }
 
-impl<'t> Draft<'t> {
-    pub(super) fn new(sections: Vec<Section<'t>>, tls: Tls<'t>) -> Self {
-        let inherits = inherited(&sections);
+impl<'t> ImportDraft<'t> {
+    pub(super) fn new(sections: Vec<Section<'t>>, tls: TlsContext<'t>) -> Self {
+        let inherits = defaults_indices(&sections);
         let mut lines = sections.iter().flat_map(|section| &section.lines);
         Self {
-            reads_names: lines.any(|(_, line)| line.contains("so_name")),
+            uses_bind_names: lines.any(|(_, line)| line.contains("so_name")),
             tls,
-            base: of_most(&sections, &inherits),
+            base: most_used_defaults(&sections, &inherits),
             inherits,
             sections,
-            kept: BTreeMap::new(),
+            raw_sections: BTreeMap::new(),
         }
     }
 
     /// Returns whether one `defaults` section can become the spec's, and every `.if` block ends in the section where it
     /// starts.
-    pub(super) fn is_possible(&self) -> bool {
+    pub(super) fn is_convertible(&self) -> bool {
         let base = self.base;
         let count = |section: &Section<'_>, word: &str| {
             let lines = section.lines.iter();
@@ -91,30 +91,30 @@ impl<'t> Draft<'t> {
     }
 
     /// Marks the frontends and backends in `differing` to be kept as raw text. Returns whether any was newly marked.
-    pub(super) fn keep(&mut self, differing: &[(SectionName, String)]) -> bool {
-        let before = self.kept.len();
+    pub(super) fn keep_as_raw(&mut self, differing: &[(SectionName, String)]) -> bool {
+        let before = self.raw_sections.len();
         for (index, section) in self.sections.iter().enumerate() {
             let is_proxy = ["frontend", "backend"].contains(&section.kind());
             let name = SectionName::from(section);
             let reason = differing.iter().find(|(differing, _)| *differing == name);
             if let Some((_, message)) = reason.filter(|_| is_proxy) {
-                self.kept.entry(index).or_insert_with(|| message.clone());
+                self.raw_sections.entry(index).or_insert_with(|| message.clone());
             }
         }
-        self.kept.len() > before
+        self.raw_sections.len() > before
     }
 
     /// Builds the spec for the current state, with notes on the parts that are kept as raw text.
-    pub(super) fn spec(&self) -> (Value, Vec<Kept>) {
+    pub(super) fn to_spec(&self) -> (Value, Vec<ImportNote>) {
         let base = self.base;
         let lines_of = |index: usize| self.sections[index].lines.iter().map(|(_, line)| *line);
-        let inherited = Inherited::new(base.into_iter().flat_map(lines_of));
+        let inherited = InheritedSettings::new(base.into_iter().flat_map(lines_of));
         let mut parts: [Vec<Value>; 2] = Default::default();
         let (mut raw_groups, mut notes) = (BTreeMap::new(), Vec::new());
         let mut has_raw_servers = false;
         for (index, section) in self.sections.iter().enumerate() {
             let from = self.inherits[index];
-            let to_note = |message: String| Kept {
+            let to_note = |message: String| ImportNote {
                 line: section.line + 1,
                 message: format!(
                     "{} {}: {message}",
@@ -125,7 +125,7 @@ impl<'t> Draft<'t> {
             let reason = match section.kind() {
                 "" | "global" => continue,
                 "defaults" if Some(index) == base => continue,
-                "frontend" | "backend" => match self.structured(index, &inherited) {
+                "frontend" | "backend" => match self.convert_proxy(index, &inherited) {
                     Ok((part, explanation)) => {
                         parts[usize::from(section.kind() == "backend")].push(part);
                         has_raw_servers |= section.kind() == "backend" && explanation.is_some();
@@ -146,23 +146,23 @@ impl<'t> Draft<'t> {
                 _ => None,
             };
             let group = raw_groups.entry(group).or_insert_with(String::new);
-            verbatim(group, section, from.is_some() && from == base);
+            append_verbatim(group, section, from.is_some() && from == base);
         }
         let global = self
             .sections
             .iter()
             .filter(|section| section.kind() == "global");
-        let global = process::global(
+        let global = global_defaults::convert_global(
             global
                 .flat_map(|section| &section.lines)
                 .map(|(_, line)| *line),
         );
-        let dependents = Heirs {
-            without: self.without_timeouts(),
-            are_text: has_raw_servers || raw_groups.contains_key(&None),
-            have_log: has_log(&global),
+        let dependents = DefaultsContext {
+            unset_timeouts: self.unset_timeouts(),
+            has_raw_dependents: has_raw_servers || raw_groups.contains_key(&None),
+            has_global_log: has_log(&global),
         };
-        let defaults = process::defaults(base.into_iter().flat_map(lines_of), &dependents);
+        let defaults = global_defaults::convert_defaults(base.into_iter().flat_map(lines_of), &dependents);
         let mut spec = Map::from_iter([("version".to_owned(), json!(spec::Spec::VERSION))]);
         let [frontends, backends] = parts;
         for (name, fields) in [("global", global), ("defaults", defaults)] {
@@ -183,13 +183,13 @@ impl<'t> Draft<'t> {
     }
 
     /// Converts the frontend or backend at `index`. Also returns a note if part of it is kept as raw text.
-    fn structured(
+    fn convert_proxy(
         &self,
         index: usize,
-        inherited: &Inherited,
+        inherited: &InheritedSettings,
     ) -> Result<(Value, Option<String>), String> {
         let section = &self.sections[index];
-        if let Some(reason) = self.kept.get(&index) {
+        if let Some(reason) = self.raw_sections.get(&index) {
             return Err(reason.clone());
         }
         if self.inherits[index] != self.base {
@@ -200,7 +200,7 @@ impl<'t> Draft<'t> {
             return Err("it uses `.if`, which fields cannot express".to_owned());
         }
         if section.kind() == "backend" {
-            return proxies::backend(section, inherited, &self.tls);
+            return proxies::convert_backend(section, inherited, &self.tls);
         }
         let mut others = self
             .sections
@@ -211,16 +211,16 @@ impl<'t> Draft<'t> {
                 "a backend has the same name; rename one of them to convert both to fields".to_owned(),
             );
         }
-        if self.reads_names && section.lines.iter().any(|(_, line)| has_name(line)) {
+        if self.uses_bind_names && section.lines.iter().any(|(_, line)| is_named_bind(line)) {
             return Err(
                 "`so_name` needs bind names, which a spec does not support; match on `dst_port` instead".to_owned(),
             );
         }
-        proxies::frontend(section, inherited, &self.tls)
+        proxies::convert_frontend(section, inherited, &self.tls)
     }
 
     /// Returns the timeouts that some proxy leaves unset, and for which hafleet would otherwise add a default.
-    fn without_timeouts(&self) -> BTreeSet<&'static str> {
+    fn unset_timeouts(&self) -> BTreeSet<&'static str> {
         let base = self.base;
         let sets_timeout = |index: usize, name: &str| {
             let mut lines = self.sections[index].lines.iter();
@@ -246,7 +246,7 @@ impl<'t> Draft<'t> {
 
 /// Appends `section` unchanged. If it `inherits_base`, `from` is dropped, because the spec's `defaults` section has no
 /// name.
-fn verbatim(text: &mut String, section: &Section<'_>, inherits_base: bool) {
+fn append_verbatim(text: &mut String, section: &Section<'_>, inherits_base: bool) {
     let header: &[&str] = match section.header.iter().position(|word| *word == "from") {
         Some(from_index) if inherits_base => &section.header[..from_index],
         _ => &section.header,
@@ -266,7 +266,7 @@ fn verbatim(text: &mut String, section: &Section<'_>, inherits_base: bool) {
     }
 }
 
-fn has_name(line: &str) -> bool {
+fn is_named_bind(line: &str) -> bool {
     let words = plain_words(line);
     words.first() == Some(&"bind") && words.contains(&"name")
 }

@@ -2,16 +2,16 @@
 
 use serde_json::{Map, Value, json};
 
-use super::plain;
+use super::as_strs;
 
 /// Converts the HTTP check in `lines` to `health_check` fields. Returns `None` if there is none, or if the fields
 /// cannot express it.
 pub(super) fn to_spec<'w>(lines: impl Iterator<Item = &'w [String]>) -> Option<Map<String, Value>> {
     let mut request = HttpCheck::default();
     for words in lines {
-        request.read(words)?;
+        request.apply_line(words)?;
     }
-    request.is_on.then_some(())?;
+    request.is_enabled.then_some(())?;
     let mut fields = Map::new();
     for (name, value, default) in [
         ("method", request.method, "GET"),
@@ -29,26 +29,26 @@ pub(super) fn to_spec<'w>(lines: impl Iterator<Item = &'w [String]>) -> Option<M
 /// The request and expected status of an HTTP health check.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) struct HttpCheck {
-    pub(super) is_on: bool,
+    pub(super) is_enabled: bool,
     method: String,
     path: String,
     /// Empty for an HTTP/1.0 request without a `Host` header.
     host: String,
     status: String,
     /// Whether the request comes from `http-check send`. This affects only parsing, not behaviour.
-    pub(super) is_sent: bool,
+    pub(super) has_send_rule: bool,
 }
 
 impl Default for HttpCheck {
     /// Returns HAProxy's defaults (Configuration Manual, section 4.2, `option httpchk`).
     fn default() -> Self {
         Self {
-            is_on: false,
+            is_enabled: false,
             method: "OPTIONS".into(),
             path: "/".into(),
             host: String::new(),
             status: "200-399".into(),
-            is_sent: false,
+            has_send_rule: false,
         }
     }
 }
@@ -56,12 +56,12 @@ impl Default for HttpCheck {
 impl HttpCheck {
     /// Applies one line, ignoring those unrelated to checks. Returns `None` if the line uses a check feature that this
     /// type cannot represent.
-    pub(super) fn read(&mut self, words: &[String]) -> Option<()> {
-        let words = plain(words);
+    pub(super) fn apply_line(&mut self, words: &[String]) -> Option<()> {
+        let words = as_strs(words);
         match words.as_slice() {
             ["option", "httpchk", request @ ..] => {
-                self.is_on = true;
-                if self.is_sent {
+                self.is_enabled = true;
+                if self.has_send_rule {
                     return request.is_empty().then_some(());
                 }
                 // The last `option httpchk` wins.
@@ -72,13 +72,13 @@ impl HttpCheck {
                     [path] => self.path = (*path).into(),
                     [method, path, version @ ..] => {
                         (self.method, self.path) = ((*method).into(), (*path).into());
-                        self.version(version)?;
+                        self.parse_version(version)?;
                     }
                 }
             }
             ["http-check", "expect", "status", status] => self.status = (*status).into(),
             ["http-check", "send", "meth", method, "uri", path, rest @ ..] => {
-                self.is_sent = true;
+                self.has_send_rule = true;
                 (self.method, self.path) = ((*method).into(), (*path).into());
                 match rest {
                     [] => {}
@@ -97,7 +97,7 @@ impl HttpCheck {
     }
 
     /// Parses the HTTP version, and the legacy syntax that appends a `Host` header to it after `\r\n`.
-    fn version(&mut self, words: &[&str]) -> Option<()> {
+    fn parse_version(&mut self, words: &[&str]) -> Option<()> {
         let text = words.join(" ");
         if ["", "HTTP/1.0"].contains(&text.as_str()) {
             return Some(());

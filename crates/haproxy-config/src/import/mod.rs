@@ -8,21 +8,21 @@
 mod bind;
 mod draft;
 mod http_check;
-mod meaning;
-mod process;
+mod normalize;
+mod global_defaults;
 mod proxies;
 mod raw;
 mod server;
 
 use hafleet_model::report::NodeContext;
-use hafleet_model::spec::{self, Findings};
+use hafleet_model::spec::{self, Diagnostics};
 use serde_json::{Value, json};
 
 use crate::render::{algorithm, render};
 use crate::template::TemplateEngine;
 use crate::text::{Section, plain_words, sections, split};
-use draft::Draft;
-use meaning::Meaning;
+use draft::ImportDraft;
+use normalize::NormalizedConfig;
 
 /// The result of [`import`].
 #[derive(Debug, Clone)]
@@ -30,12 +30,12 @@ pub struct Import {
     /// The spec, without fields that have their default value.
     pub spec: Value,
     /// Explains each frontend, backend or server that was kept as raw text, and each dropped bind name.
-    pub kept: Vec<Kept>,
+    pub notes: Vec<ImportNote>,
 }
 
 /// A note that part of a section was kept as raw text or dropped.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Kept {
+pub struct ImportNote {
     /// The 1-based line on which the section starts.
     pub line: usize,
     pub message: String,
@@ -43,19 +43,19 @@ pub struct Kept {
 
 /// The settings outside a line that its TLS options depend on.
 #[derive(Debug, Clone, Copy)]
-struct Tls<'a> {
+struct TlsContext<'a> {
     /// The nodes' certificate directory.
     dir: &'a str,
     /// The default minimum TLS version of binds.
-    oldest: Option<&'a str>,
+    min_version: Option<&'a str>,
 }
 
-impl Tls<'_> {
+impl TlsContext<'_> {
     /// Returns the name by which a spec refers to `file`.
     ///
     /// # Errors
     /// Fails if `file` is not directly in the certificate directory.
-    fn name_of<'f>(&self, file: &'f str) -> Result<&'f str, String> {
+    fn certificate_name<'f>(&self, file: &'f str) -> Result<&'f str, String> {
         let relative = file.strip_prefix(self.dir);
         let name = relative.and_then(|rest| rest.strip_prefix('/'));
         let name = name.filter(|name| !name.is_empty() && !name.contains('/'));
@@ -80,38 +80,38 @@ pub fn import(text: &str, node: &NodeContext, engine: &dyn TemplateEngine) -> Im
         .filter(|words| words.first() == Some(&"ssl-default-bind-options"))
         .flatten()
         .collect();
-    let tls = Tls {
+    let tls = TlsContext {
         dir: node.certificate_dir.trim_end_matches('/'),
-        oldest: bind::oldest(&default_options),
+        min_version: bind::default_min_version(&default_options),
     };
-    let original = Meaning::of(text, &tls);
-    let mut draft = Draft::new(sections, tls);
-    if !draft.is_possible() {
-        return whole(
+    let original = NormalizedConfig::parse(text, &tls);
+    let mut draft = ImportDraft::new(sections, tls);
+    if !draft.is_convertible() {
+        return import_verbatim(
             text,
             "a `defaults` section inherits from another (`from`) or uses `.if`; remove that to \
              convert the proxies to fields",
         );
     }
     let reason = loop {
-        let (spec, mut notes) = draft.spec();
-        let (differing, render_error) = match rendered(&spec, node, engine) {
-            Ok(body) => (original.differences(&Meaning::of(&body, &tls)), None),
+        let (spec, mut notes) = draft.to_spec();
+        let (differing, render_error) = match render_body(&spec, node, engine) {
+            Ok(body) => (original.differences(&NormalizedConfig::parse(&body, &tls)), None),
             Err(diagnostics) => {
                 let errors = diagnostics.0.iter();
-                let errors = errors.map(|errors| (named(&spec, &errors.path), errors.message.clone()));
+                let errors = errors.map(|errors| (section_at_path(&spec, &errors.path), errors.message.clone()));
                 (errors.collect::<Vec<_>>(), Some(diagnostics.to_string()))
             }
         };
         let Some((SectionName { kind, name }, reason)) = differing.first() else {
             notes.sort_by_key(|note| note.line);
-            return Import { spec, kept: notes };
+            return Import { spec, notes };
         };
-        if !draft.keep(&differing) {
+        if !draft.keep_as_raw(&differing) {
             break render_error.unwrap_or_else(|| format!("in `{kind} {name}`, {reason}"));
         }
     };
-    whole(text, &reason)
+    import_verbatim(text, &reason)
 }
 
 /// The identity of a section.
@@ -132,7 +132,7 @@ impl From<&Section<'_>> for SectionName {
 }
 
 /// Returns the frontend or backend of `spec` that `path` points into, or an empty name for any other path.
-fn named(spec: &Value, path: &str) -> SectionName {
+fn section_at_path(spec: &Value, path: &str) -> SectionName {
     let (list, rest) = path.split_once('[').unwrap_or_default();
     let index = rest
         .split(']')
@@ -146,28 +146,28 @@ fn named(spec: &Value, path: &str) -> SectionName {
 }
 
 /// Returns an import that keeps the whole `text` as `haproxy_cfg`.
-fn whole(text: &str, reason: &str) -> Import {
+fn import_verbatim(text: &str, reason: &str) -> Import {
     Import {
         spec: json!({"version": spec::Spec::VERSION, "haproxy_cfg": text}),
-        kept: vec![Kept {
+        notes: vec![ImportNote {
             line: 1,
             message: format!("the whole file is kept as raw text, because {reason}"),
         }],
     }
 }
 
-fn rendered(
+fn render_body(
     spec: &Value,
     node: &NodeContext,
     engine: &dyn TemplateEngine,
-) -> Result<String, Findings> {
+) -> Result<String, Diagnostics> {
     let loaded = spec::load(&spec.to_string())?;
     let rendered = render(&loaded.spec, node, engine).map_err(|error| error.0)?;
     Ok(rendered.body().to_owned())
 }
 
 /// Returns whether the `balance` algorithm depends on the order of the servers.
-fn chooses_by_order(balance: &str) -> bool {
+fn depends_on_server_order(balance: &str) -> bool {
     !["roundrobin", "static-rr", "leastconn", "random"].contains(&algorithm(balance))
 }
 
@@ -178,7 +178,7 @@ fn is_consistent<W: AsRef<str>>(words: &[W]) -> bool {
 }
 
 /// Splits `line` into words. A line with variables is returned as a single word, so that it matches no keyword.
-fn words(line: &str) -> Vec<String> {
+fn split_literal(line: &str) -> Vec<String> {
     if line.contains('$') {
         return vec![line.trim().to_owned()];
     }
@@ -186,7 +186,7 @@ fn words(line: &str) -> Vec<String> {
 }
 
 /// Borrows `words` for matching against slice patterns.
-fn plain(words: &[String]) -> Vec<&str> {
+fn as_strs(words: &[String]) -> Vec<&str> {
     words.iter().map(String::as_str).collect()
 }
 

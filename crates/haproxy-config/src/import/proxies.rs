@@ -4,43 +4,43 @@ use hafleet_model::spec::Backend;
 use serde_json::{Map, Value, json};
 
 use super::http_check;
-use super::raw::Raw;
-use super::server::{ServerWords, time};
-use super::{Tls, bind, chooses_by_order, is_consistent, plain, process, words};
+use super::raw::RawLines;
+use super::server::{ParsedServer, parse_duration};
+use super::{TlsContext, bind, depends_on_server_order, is_consistent, as_strs, global_defaults, split_literal};
 use crate::render::algorithm;
 use crate::text::Section;
 
 /// The inheritable settings that affect how a proxy is converted.
 #[derive(Debug, Clone, Default)]
-pub(super) struct Inherited {
+pub(super) struct InheritedSettings {
     /// `None` means HAProxy's default, `tcp`.
     mode: Option<String>,
     balance: Option<Vec<String>>,
     /// The options of `default-server`.
-    server: Vec<String>,
+    default_server: Vec<String>,
     cookie: Option<String>,
     has_http_check: bool,
     is_consistent: bool,
 }
 
-impl Inherited {
+impl InheritedSettings {
     /// Parses the lines of the `defaults` section.
     pub(super) fn new<'t>(lines: impl Iterator<Item = &'t str>) -> Self {
         let mut inherited = Self::default();
         for line in lines {
-            inherited.read(line, &words(line));
+            inherited.apply_line(line, &split_literal(line));
         }
         inherited
     }
 
-    fn read(&mut self, line: &str, words: &[String]) {
+    fn apply_line(&mut self, line: &str, words: &[String]) {
         let (keyword, values) = words
             .split_first()
             .map_or(("", words), |(first, rest)| (first.as_str(), rest));
         match keyword {
             "mode" => self.mode = values.first().cloned(),
             "balance" => self.balance = Some(values.to_vec()),
-            "default-server" => self.server.extend(values.iter().cloned()),
+            "default-server" => self.default_server.extend(values.iter().cloned()),
             "cookie" => self.cookie = Some(line.trim().to_owned()),
             "http-check" => self.has_http_check = true,
             "hash-type" => self.is_consistent = is_consistent(words),
@@ -57,40 +57,40 @@ impl Inherited {
 }
 
 /// Returns the lines of `section`, each with its words.
-fn lines_of<'t>(section: &Section<'t>) -> Vec<(&'t str, Vec<String>)> {
+fn split_lines<'t>(section: &Section<'t>) -> Vec<(&'t str, Vec<String>)> {
     let lines = section.lines.iter();
-    lines.map(|(_, line)| (*line, words(line))).collect()
+    lines.map(|(_, line)| (*line, split_literal(line))).collect()
 }
 
 /// Converts a frontend. Also returns a note if binds are kept as raw lines or lose their names.
 ///
 /// # Errors
 /// Returns the reason if the whole section must be kept as raw text.
-pub(super) fn frontend(
+pub(super) fn convert_frontend(
     section: &Section<'_>,
-    inherited: &Inherited,
-    tls: &Tls<'_>,
+    inherited: &InheritedSettings,
+    tls: &TlsContext<'_>,
 ) -> Result<(Value, Option<String>), String> {
-    let mut settings = Inherited {
+    let mut settings = InheritedSettings {
         mode: inherited.mode.clone(),
-        ..Inherited::default()
+        ..InheritedSettings::default()
     };
-    let (mut fields, mut raw, mut timeouts) = (named(section), Raw::default(), Map::new());
-    let lines = lines_of(section);
+    let (mut fields, mut raw, mut timeouts) = (name_field(section), RawLines::default(), Map::new());
+    let lines = split_lines(section);
     for (line, words) in &lines {
-        settings.read(line, words);
+        settings.apply_line(line, words);
     }
-    mode(&settings, &mut fields)?;
+    set_mode(&settings, &mut fields)?;
     fields.insert("binds".into(), Value::Null);
     let (mut binds, mut names, mut note) = (Vec::new(), Vec::new(), None);
     for (line, owned_words) in &lines {
-        let words = plain(owned_words);
+        let words = as_strs(owned_words);
         match words.as_slice() {
             ["mode", _] => {}
             ["bind", _, ..] => match bind::to_spec(&owned_words[1..], settings.mode() == "http", tls) {
                 Ok(converted) => {
                     binds.extend(converted);
-                    names.extend(bind::without_name(&owned_words[2..]).1);
+                    names.extend(bind::split_name(&owned_words[2..]).1);
                 }
                 Err(reason) => {
                     note.get_or_insert(format!("`bind {}` is kept as a raw line: {reason}", owned_words[1]));
@@ -98,8 +98,8 @@ pub(super) fn frontend(
                     continue;
                 }
             },
-            ["maxconn", number] if process::maxconn(number, &mut fields) => {}
-            ["timeout", name, span] if process::timeout(name, span, &mut timeouts) => {}
+            ["maxconn", number] if global_defaults::try_set_maxconn(number, &mut fields) => {}
+            ["timeout", name, span] if global_defaults::try_set_timeout(name, span, &mut timeouts) => {}
             ["default_backend", name] => {
                 fields.insert("default_backend".into(), json!(name));
             }
@@ -108,7 +108,7 @@ pub(super) fn frontend(
                 continue;
             }
         }
-        raw.skip();
+        raw.discard_comments();
     }
     if binds.is_empty() {
         return Err(
@@ -133,30 +133,30 @@ pub(super) fn frontend(
 ///
 /// # Errors
 /// Returns the reason if the whole section must be kept as raw text.
-pub(super) fn backend(
+pub(super) fn convert_backend(
     section: &Section<'_>,
-    inherited: &Inherited,
-    tls: &Tls<'_>,
+    inherited: &InheritedSettings,
+    tls: &TlsContext<'_>,
 ) -> Result<(Value, Option<String>), String> {
-    let mut settings = Inherited {
-        server: inherited.server.clone(),
+    let mut settings = InheritedSettings {
+        default_server: inherited.default_server.clone(),
         mode: inherited.mode.clone(),
         is_consistent: inherited.is_consistent,
-        ..Inherited::default()
+        ..InheritedSettings::default()
     };
-    let lines = lines_of(section);
+    let lines = split_lines(section);
     let mut servers = Vec::new();
     for (line, words) in &lines {
         if words.first().is_some_and(|word| word == "server") {
             servers.push(
-                ServerWords::new(&settings.server, &words[1..]).ok_or("a `server` has no address")?,
+                ParsedServer::new(&settings.default_server, &words[1..]).ok_or("a `server` has no address")?,
             );
         } else {
-            settings.read(line, words);
+            settings.apply_line(line, words);
         }
     }
-    let mut fields = named(section);
-    mode(&settings, &mut fields)?;
+    let mut fields = name_field(section);
+    set_mode(&settings, &mut fields)?;
     let balance = settings
         .balance
         .as_ref()
@@ -166,14 +166,14 @@ pub(super) fn backend(
     if !Backend::ALGORITHMS.contains(&algorithm(&balance)) {
         return Err(format!("`balance {balance}` has no spec field"));
     }
-    let mut server_fields = Manner {
+    let mut server_fields = ServerFields {
         has_weights: settings.is_consistent,
         check: None,
         cookie: None,
         servers: Vec::new(),
     };
     let cookie = settings.cookie.as_ref().or(inherited.cookie.as_ref());
-    let note = server_fields.take(&servers, &balance, cookie, tls).err();
+    let note = server_fields.convert(&servers, &balance, cookie, tls).err();
     let note = note.map(|reason| format!("servers are kept as raw lines: {reason}"));
     let is_structured = note.is_none() && !servers.is_empty();
     let is_http = is_structured && server_fields.check.is_some() && !inherited.has_http_check;
@@ -183,24 +183,24 @@ pub(super) fn backend(
     if balance != "roundrobin" {
         fields.insert("balance".into(), json!(balance));
     }
-    let (mut raw, mut timeouts) = (Raw::default(), Map::new());
+    let (mut raw, mut timeouts) = (RawLines::default(), Map::new());
     if settings.cookie.is_none() && server_fields.cookie.is_none() && is_structured {
         inherited.cookie.iter().for_each(|line| raw.keep(line));
     }
     for (line, words) in &lines {
-        let words = plain(words);
+        let words = as_strs(words);
         match words.as_slice() {
             ["mode", _] | ["balance", ..] => {}
             ["server" | "default-server", ..] if is_structured => {}
             ["cookie", ..] if server_fields.cookie.is_some() => {}
             ["http-check", ..] | ["option", "httpchk", ..] if request.is_some() => {}
-            ["timeout", name, span] if process::timeout(name, span, &mut timeouts) => {}
+            ["timeout", name, span] if global_defaults::try_set_timeout(name, span, &mut timeouts) => {}
             _ => {
                 raw.keep(line);
                 continue;
             }
         }
-        raw.skip();
+        raw.discard_comments();
     }
     if let Some(mut check) = server_fields.check.filter(|_| is_structured) {
         let kind = if request.is_some() { "http" } else { "tcp" };
@@ -219,7 +219,7 @@ pub(super) fn backend(
 }
 
 /// The spec fields that are derived from a backend's `server` lines.
-struct Manner {
+struct ServerFields {
     /// Whether to write weights even if all are equal, because the spec's default weight differs from HAProxy's.
     has_weights: bool,
     check: Option<Map<String, Value>>,
@@ -228,36 +228,36 @@ struct Manner {
     servers: Vec<Value>,
 }
 
-impl Manner {
+impl ServerFields {
     /// Fills in the fields from `servers`.
     ///
     /// # Errors
     /// Returns the reason if the servers must be kept as raw lines.
-    fn take(
+    fn convert(
         &mut self,
-        servers: &[ServerWords],
+        servers: &[ParsedServer],
         balance: &str,
         cookie: Option<&String>,
-        tls: &Tls<'_>,
+        tls: &TlsContext<'_>,
     ) -> Result<(), String> {
         let Some(first) = servers.first() else {
             return Ok(());
         };
         // Structured servers are rendered in name order.
-        if chooses_by_order(balance) && !servers.is_sorted_by_key(|server| &server.name) {
+        if depends_on_server_order(balance) && !servers.is_sorted_by_key(|server| &server.name) {
             return Err(format!(
                 "`balance {balance}` depends on server order, and structured servers are sorted by \
                  name, so clients would move to other servers"
             ));
         }
         if first.is_checked() {
-            self.check = Some(first.check());
+            self.check = Some(first.check_fields());
         }
         for server in servers {
-            if server.is_checked().then(|| server.check()) != self.check {
+            if server.is_checked().then(|| server.check_fields()) != self.check {
                 return Err("their health checks differ or some have none, but structured servers share one check per backend".to_owned());
             }
-            let value = server.known.get("cookie");
+            let value = server.options.get("cookie");
             if value != cookie.map(|_| &server.name) {
                 return Err(format!(
                     "the `cookie` of server {} differs from its name, so its sticky sessions would be lost",
@@ -265,7 +265,7 @@ impl Manner {
                 ));
             }
         }
-        self.cookie = cookie.and_then(|line| cookie_field(&words(line)));
+        self.cookie = cookie.and_then(|line| cookie_field(&split_literal(line)));
         let has_weights = self.has_weights
             || first.weight() == 0
             || servers
@@ -295,7 +295,7 @@ fn cookie_field(words: &[String]) -> Option<Value> {
                 fields.insert("secure".into(), json!(true));
             }
             "maxidle" | "maxlife" => {
-                let span = time(options.next()?, 1_000)?;
+                let span = parse_duration(options.next()?, 1_000)?;
                 fields.insert(word.into(), json!(span));
             }
             word => {
@@ -310,11 +310,11 @@ fn cookie_field(words: &[String]) -> Option<Value> {
     required.is_empty().then_some(Value::Object(fields))
 }
 
-fn named(section: &Section<'_>) -> Map<String, Value> {
+fn name_field(section: &Section<'_>) -> Map<String, Value> {
     Map::from_iter([("name".to_owned(), json!(section.name().unwrap_or_default()))])
 }
 
-fn mode(settings: &Inherited, fields: &mut Map<String, Value>) -> Result<(), String> {
+fn set_mode(settings: &InheritedSettings, fields: &mut Map<String, Value>) -> Result<(), String> {
     match settings.mode() {
         "http" => {}
         "tcp" => {
@@ -325,10 +325,10 @@ fn mode(settings: &Inherited, fields: &mut Map<String, Value>) -> Result<(), Str
     Ok(())
 }
 
-fn finish(mut fields: Map<String, Value>, timeouts: Map<String, Value>, raw: Raw) -> Value {
+fn finish(mut fields: Map<String, Value>, timeouts: Map<String, Value>, raw: RawLines) -> Value {
     if !timeouts.is_empty() {
         fields.insert("timeouts".into(), Value::Object(timeouts));
     }
-    raw.put(&mut fields);
+    raw.insert_into(&mut fields);
     Value::Object(fields)
 }

@@ -4,12 +4,12 @@ use serde_json::{Map, Value, json};
 
 /// The lines that have no spec field, each preceded by its comments.
 #[derive(Debug, Default)]
-pub(super) struct Raw {
+pub(super) struct RawLines {
     lines: Vec<String>,
     comments: Vec<String>,
 }
 
-impl Raw {
+impl RawLines {
     /// Appends a generated line.
     pub(super) fn add(&mut self, line: String) {
         self.comments.clear();
@@ -24,13 +24,13 @@ impl Raw {
             Some('#') => self.comments.push(line.to_owned()),
             Some(_) => {
                 self.lines.append(&mut self.comments);
-                self.lines.push(tidy(line));
+                self.lines.push(collapse_whitespace(line));
             }
         }
     }
 
     /// Discards the buffered comments, because the line that they describe has become a field.
-    pub(super) fn skip(&mut self) {
+    pub(super) fn discard_comments(&mut self) {
         self.comments.clear();
     }
 
@@ -39,7 +39,7 @@ impl Raw {
     }
 
     /// Stores the lines as `raw` in `fields`, if there are any.
-    pub(super) fn put(self, fields: &mut Map<String, Value>) {
+    pub(super) fn insert_into(self, fields: &mut Map<String, Value>) {
         if !self.lines.is_empty() {
             fields.insert("raw".into(), json!(self.lines));
         }
@@ -47,7 +47,7 @@ impl Raw {
 }
 
 /// Collapses whitespace, unless quotes or escapes could make it significant.
-fn tidy(line: &str) -> String {
+fn collapse_whitespace(line: &str) -> String {
     if line.contains(['"', '\'', '\\']) {
         return line.to_owned();
     }

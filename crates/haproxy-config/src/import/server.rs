@@ -5,50 +5,50 @@ use std::collections::BTreeMap;
 use hafleet_model::spec::TimeSpan;
 use serde_json::{Map, Value, json};
 
-use super::{Tls, plain};
+use super::{TlsContext, as_strs};
 use crate::text::Server;
 
 /// The PROXY protocol options, and their spec fields.
-const PROXIED: [(&str, &str); 2] = [
+const PROXY_PROTOCOL_OPTIONS: [(&str, &str); 2] = [
     ("send-proxy", "send_proxy"),
     ("send-proxy-v2", "send_proxy_v2"),
 ];
 
 /// A parsed and normalised `server` line.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(super) struct ServerWords {
+pub(super) struct ParsedServer {
     pub(super) name: String,
     pub(super) address: String,
     /// The options that `add server` also accepts, with their values. The last occurrence wins.
-    pub(super) known: BTreeMap<String, String>,
+    pub(super) options: BTreeMap<String, String>,
     /// All other words, in order.
-    pub(super) others: Vec<String>,
+    pub(super) other_words: Vec<String>,
 }
 
-impl ServerWords {
+impl ParsedServer {
     /// Parses the words after `server`. `defaults` are the options of `default-server`.
     pub(super) fn new(defaults: &[String], words: &[String]) -> Option<Self> {
-        let parsed = Server::read(&plain(defaults), &plain(words))?;
-        let options = parsed.known.into_iter();
+        let parsed = Server::parse(&as_strs(defaults), &as_strs(words))?;
+        let options = parsed.dynamic_options.into_iter();
         let options =
             options.map(|(word, value)| (word.to_owned(), value.unwrap_or_default().to_owned()));
         let mut server = Self {
             name: parsed.name.to_owned(),
             address: parsed.address.to_owned(),
-            known: options.collect(),
-            others: parsed.others.into_iter().map(str::to_owned).collect(),
+            options: options.collect(),
+            other_words: parsed.other_words.into_iter().map(str::to_owned).collect(),
         };
-        server.conclude();
+        server.normalize();
         Some(server)
     }
 
     /// Makes HAProxy's defaults explicit, and removes options that have no effect (Configuration Manual, section 5.2).
-    fn conclude(&mut self) {
-        let options = &mut self.known;
+    fn normalize(&mut self) {
+        let options = &mut self.options;
         options.remove("enabled");
         options.entry("weight".into()).or_insert_with(|| "1".into());
         for word in ["inter", "fastinter", "downinter", "slowstart"] {
-            if let Some(span) = options.get(word).and_then(|value| time(value, 1)) {
+            if let Some(span) = options.get(word).and_then(|value| parse_duration(value, 1)) {
                 options.insert(word.into(), span.to_string());
             }
         }
@@ -74,26 +74,26 @@ impl ServerWords {
                 .or_insert_with(|| "required".into());
         }
         // HAProxy verifies the SNI by default, so an equal `verifyhost` is redundant.
-        let sni_name = options.get("sni").and_then(|sni| plain_name(sni));
+        let sni_name = options.get("sni").and_then(|sni| literal_sni(sni));
         if sni_name.is_some() && sni_name == options.get("verifyhost").map(String::as_str) {
             options.remove("verifyhost");
         }
         // hafleet adds this option so that HAProxy starts even if a host name does not resolve.
-        if plain(&self.others) == ["init-addr", "last,libc,none"] {
-            self.others.clear();
+        if as_strs(&self.other_words) == ["init-addr", "last,libc,none"] {
+            self.other_words.clear();
         }
     }
 
     pub(super) fn is_backup(&self) -> bool {
-        self.known.contains_key("backup")
+        self.options.contains_key("backup")
     }
 
     pub(super) fn is_checked(&self) -> bool {
-        self.known.contains_key("check")
+        self.options.contains_key("check")
     }
 
     fn number(&self, word: &str) -> Option<u64> {
-        self.known.get(word)?.parse().ok()
+        self.options.get(word)?.parse().ok()
     }
 
     pub(super) fn weight(&self) -> u64 {
@@ -101,7 +101,7 @@ impl ServerWords {
     }
 
     /// Converts the check options to `health_check` fields, which all servers of a backend share.
-    pub(super) fn check(&self) -> Map<String, Value> {
+    pub(super) fn check_fields(&self) -> Map<String, Value> {
         let mut fields = Map::new();
         for (word, field, default) in [
             ("inter", "interval", "2s"),
@@ -110,16 +110,16 @@ impl ServerWords {
             ("slowstart", "slow_start", ""),
             ("port", "port", ""),
         ] {
-            if let Some(value) = self.known.get(word).filter(|value| *value != default) {
+            if let Some(value) = self.options.get(word).filter(|value| *value != default) {
                 let value = value
                     .parse::<u64>()
                     .map_or_else(|_| json!(value), |number| json!(number));
                 fields.insert(field.into(), value);
             }
         }
-        let has = |word| self.known.contains_key(word);
+        let has = |word| self.options.contains_key(word);
         let is_tls_by_default = has("ssl") && !has("port");
-        let verify = self.known.get("verify").map(String::as_str);
+        let verify = self.options.get("verify").map(String::as_str);
         if has("check-ssl") && !is_tls_by_default && (has("ssl") || verify == Some("none")) {
             fields.insert("tls".into(), json!(true));
         }
@@ -130,7 +130,7 @@ impl ServerWords {
     ///
     /// # Errors
     /// Names the option that has no spec field.
-    pub(super) fn to_spec(&self, has_weight: bool, tls: &Tls<'_>) -> Result<Value, String> {
+    pub(super) fn to_spec(&self, has_weight: bool, tls: &TlsContext<'_>) -> Result<Value, String> {
         const FIELDS: [&str; 20] = [
             "backup",
             "ca-file",
@@ -154,12 +154,12 @@ impl ServerWords {
             "weight",
         ];
         let no_field = |word: &str| format!("`{word}` of server {} has no spec field", self.name);
-        let mut options = self.known.keys().map(String::as_str);
-        let unknown = self.others.first().map(String::as_str);
+        let mut options = self.options.keys().map(String::as_str);
+        let unknown = self.other_words.first().map(String::as_str);
         if let Some(word) = unknown.or_else(|| options.find(|word| !FIELDS.contains(word))) {
             return Err(no_field(word));
         }
-        if self.known.contains_key("slowstart") && !self.is_checked() {
+        if self.options.contains_key("slowstart") && !self.is_checked() {
             return Err(no_field("slowstart"));
         }
         let (host, port) = self.address.rsplit_once(':').unwrap_or_default();
@@ -181,23 +181,23 @@ impl ServerWords {
         if self.is_backup() {
             fields.insert("backup".into(), json!(true));
         }
-        for (word, field) in PROXIED {
-            if self.known.contains_key(word) {
+        for (word, field) in PROXY_PROTOCOL_OPTIONS {
+            if self.options.contains_key(word) {
                 fields.insert(field.into(), json!(true));
             }
         }
         if let Some(maxconn) = self.number("maxconn") {
             fields.insert("maxconn".into(), json!(maxconn));
         }
-        if self.known.contains_key("ssl") {
-            let tls = self.tls(tls).ok_or_else(|| no_field("ssl"))?;
+        if self.options.contains_key("ssl") {
+            let tls = self.tls_field(tls).ok_or_else(|| no_field("ssl"))?;
             fields.insert("tls".into(), tls);
         }
         Ok(Value::Object(fields))
     }
 
-    fn tls(&self, tls: &Tls<'_>) -> Option<Value> {
-        let value = |word: &str| self.known.get(word).map(String::as_str);
+    fn tls_field(&self, tls: &TlsContext<'_>) -> Option<Value> {
+        let value = |word: &str| self.options.get(word).map(String::as_str);
         let mut fields = Map::new();
         match (value("verify"), value("ca-file")) {
             (Some("none"), _) => {
@@ -205,12 +205,12 @@ impl ServerWords {
             }
             (Some("required"), Some("@system-ca")) => {}
             (Some("required"), Some(file)) => {
-                fields.insert("ca".into(), json!(tls.name_of(file).ok()?));
+                fields.insert("ca".into(), json!(tls.certificate_name(file).ok()?));
             }
             _ => return None,
         }
         let sni_name = match value("sni") {
-            Some(sni) => Some(plain_name(sni)?),
+            Some(sni) => Some(literal_sni(sni)?),
             None => None,
         };
         if value("verifyhost").is_some() || (self.is_checked() && value("check-sni") != sni_name) {
@@ -224,12 +224,12 @@ impl ServerWords {
 }
 
 /// Returns the name in `str(NAME)`.
-fn plain_name(sni: &str) -> Option<&str> {
+fn literal_sni(sni: &str) -> Option<&str> {
     sni.strip_prefix("str(")?.strip_suffix(')')
 }
 
 /// Parses an HAProxy duration. A bare number is multiplied by `unit_ms` milliseconds.
-pub(super) fn time(text: &str, unit_ms: u64) -> Option<TimeSpan> {
+pub(super) fn parse_duration(text: &str, unit_ms: u64) -> Option<TimeSpan> {
     match text.parse::<u64>() {
         Ok(number) => format!("{}ms", number.checked_mul(unit_ms)?).parse().ok(),
         Err(_) => text.parse().ok(),

@@ -18,12 +18,12 @@ fn imported(text: &str) -> Import {
 }
 
 /// Returns the value at the JSON pointer `path` in the imported spec.
-fn part<'s>(import: &'s Import, path: &str) -> &'s Value {
+fn value_at<'s>(import: &'s Import, path: &str) -> &'s Value {
     let part = import.spec.pointer(path);
     part.unwrap_or_else(|| panic!("no {path} in {import:#?}"))
 }
 
-const USUAL: &str = "\
+const DEFAULTS: &str = "\
 defaults
 \tmode\thttp
 \toption\tdontlognull
@@ -36,10 +36,10 @@ defaults
 #[test]
 fn proxy_protocol_options_become_fields() {
     let import = imported(&format!(
-        "{USUAL}backend mail\n mode tcp\n server a 192.0.2.1:25 check send-proxy\n server b 192.0.2.2:25 check send-proxy-v2\n"
+        "{DEFAULTS}backend mail\n mode tcp\n server a 192.0.2.1:25 check send-proxy\n server b 192.0.2.2:25 check send-proxy-v2\n"
     ));
-    assert_eq!(import.kept, []);
-    let servers = part(&import, "/backends/0/servers");
+    assert_eq!(import.notes, []);
+    let servers = value_at(&import, "/backends/0/servers");
     assert_eq!(servers[0]["send_proxy"], true);
     assert_eq!(servers[1]["send_proxy_v2"], true);
 }
@@ -47,7 +47,7 @@ fn proxy_protocol_options_become_fields() {
 #[test]
 fn supported_directives_become_fields() {
     let import = imported(&format!(
-        "global\n maxconn 20000\n log /dev/log local0\n{USUAL}\
+        "global\n maxconn 20000\n log /dev/log local0\n{DEFAULTS}\
          # clients\nfrontend www\n bind *:80\n bind [::]:81 v4v6 ssl crt /certs/a.pem alpn h2,http/1.1\n maxconn 9\n timeout client 1m\n\
          # first\n acl api path_beg /api\n use_backend api if api\n default_backend site\n\
          backend site\n balance leastconn\n cookie SRV insert indirect nocache secure\n option httpchk GET /up HTTP/1.1\\r\\nHost:\\ a.example\n\
@@ -55,7 +55,7 @@ fn supported_directives_become_fields() {
          server a 192.0.2.1:80 check cookie a weight 20 maxconn 5\n\
          backend api\n server a 192.0.2.3:443 ssl verify required ca-file /certs/ca.pem sni str(api) verifyhost api backup\n"
     ));
-    assert_eq!(import.kept, []);
+    assert_eq!(import.notes, []);
     let expected = json!({
         "version": 1,
         "global": {"maxconn": 20000, "hard_stop_after": "0s", "raw": ["log /dev/log local0"]},
@@ -100,7 +100,7 @@ fn supported_directives_become_fields() {
 fn bind_names_are_dropped_unless_used() {
     let text = |extra_lines: &str| {
         format!(
-            "{USUAL}frontend web\n bind *:80 name http\n bind :443 name https ssl crt /certs/a.pem alpn h2,http/1.1\n{extra_lines} \
+            "{DEFAULTS}frontend web\n bind *:80 name http\n bind :443 name https ssl crt /certs/a.pem alpn h2,http/1.1\n{extra_lines} \
              default_backend app\nbackend app\n server a 192.0.2.1:80\n"
         )
     };
@@ -109,20 +109,20 @@ fn bind_names_are_dropped_unless_used() {
         {"address": "0.0.0.0", "port": 80},
         {"address": "0.0.0.0", "port": 443, "tls": {"certificates": ["a.pem"]}},
     ]);
-    assert_eq!(*part(&import, "/frontends/0/binds"), binds);
-    assert_eq!(import.kept.len(), 1);
-    assert!(import.kept[0].message.contains("http, https"), "{import:?}");
+    assert_eq!(*value_at(&import, "/frontends/0/binds"), binds);
+    assert_eq!(import.notes.len(), 1);
+    assert!(import.notes[0].message.contains("http, https"), "{import:?}");
 
     let import = imported(&text(" http-request deny if { so_name http }\n"));
-    assert!(import.kept[0].message.contains("so_name"), "{import:?}");
-    let raw = part(&import, "/raw").as_str().unwrap();
+    assert!(import.notes[0].message.contains("so_name"), "{import:?}");
+    let raw = value_at(&import, "/raw").as_str().unwrap();
     assert!(raw.contains("bind *:80 name http"), "{raw}");
 }
 
 #[test]
 fn unsupported_parts_are_kept_raw_and_reported() {
     let import = imported(&format!(
-        "{USUAL}\
+        "{DEFAULTS}\
          frontend web\n bind :80\n bind :443 ssl crt /else/a.pem\n default_backend hashed\n\
          backend hashed\n balance source\n server b 192.0.2.2:80\n server a 192.0.2.1:80\n\
          backend agent\n server a 192.0.2.1:80 agent-check agent-port 9\n\
@@ -134,7 +134,7 @@ fn unsupported_parts_are_kept_raw_and_reported() {
          defaults other\n mode tcp\nbackend last\n server a 192.0.2.1:80\n"
     ));
     let notes: Vec<_> = import
-        .kept
+        .notes
         .iter()
         .map(|note| {
             let summary = note.message.split(", because ").next().unwrap();
@@ -154,19 +154,19 @@ fn unsupported_parts_are_kept_raw_and_reported() {
             "backend last: kept as raw text",
         ]
     );
-    assert_eq!(import.kept[0].line, 8);
+    assert_eq!(import.notes[0].line, 8);
     assert_eq!(
-        *part(&import, "/frontends/0/raw"),
+        *value_at(&import, "/frontends/0/raw"),
         json!(["bind :443 ssl crt /else/a.pem"])
     );
     assert_eq!(
-        *part(&import, "/backends/0/raw"),
+        *value_at(&import, "/backends/0/raw"),
         json!(["server b 192.0.2.2:80", "server a 192.0.2.1:80"])
     );
     let expected = json!({"name": "asked", "health_check": {"type": "tcp"}, "servers": [{"name": "a", "address": "192.0.2.1", "port": 80}],
         "raw": ["http-check expect ! rstatus ^5", "option httpchk"]});
-    assert_eq!(*part(&import, "/backends/3"), expected);
-    let raw = part(&import, "/raw").as_str().unwrap();
+    assert_eq!(*value_at(&import, "/backends/3"), expected);
+    let raw = value_at(&import, "/raw").as_str().unwrap();
     let headers = raw
         .lines()
         .filter(|line| !line.starts_with(' ') && !line.is_empty());
@@ -192,25 +192,25 @@ fn hafleet_defaults_are_overridden() {
         "timeouts": {"connect": "1s", "client": "0s", "server": "0s"},
         "raw": ["no option redispatch", "no option dontlognull"],
     });
-    assert_eq!(*part(&import, "/defaults"), defaults);
-    assert_eq!(*part(&import, "/frontends/0/mode"), "tcp");
+    assert_eq!(*value_at(&import, "/defaults"), defaults);
+    assert_eq!(*value_at(&import, "/frontends/0/mode"), "tcp");
 }
 
 #[test]
 fn defaults_are_imported_without_frontends_or_backends() {
     for extra_lines in ["", "listen stats\n bind :9000\n stats enable\n"] {
-        let import = imported(&format!("{USUAL}{extra_lines}"));
+        let import = imported(&format!("{DEFAULTS}{extra_lines}"));
         let timeouts = json!({"connect": "5s", "client": "50s", "server": "50s"});
-        assert_eq!(*part(&import, "/defaults/timeouts"), timeouts);
+        assert_eq!(*value_at(&import, "/defaults/timeouts"), timeouts);
     }
 }
 
 #[test]
 fn consistent_hashing_keeps_explicit_weights() {
     let servers = " server a 192.0.2.1:80\n server b 192.0.2.2:80\n";
-    let text = |hash: &str| format!("{USUAL}backend caches\n balance uri\n{hash}{servers}");
+    let text = |hash: &str| format!("{DEFAULTS}backend caches\n balance uri\n{hash}{servers}");
     let weight = |text: &str| {
-        part(&imported(text), "/backends/0/servers/0")
+        value_at(&imported(text), "/backends/0/servers/0")
             .get("weight")
             .cloned()
     };
@@ -221,10 +221,10 @@ fn consistent_hashing_keeps_explicit_weights() {
 #[test]
 fn backups_keep_their_order() {
     let import = imported(&format!(
-        "{USUAL}backend shop\n server web 192.0.2.1:80\n server standby 192.0.2.2:80 backup\n server sorry 192.0.2.3:80 backup\n"
+        "{DEFAULTS}backend shop\n server web 192.0.2.1:80\n server standby 192.0.2.2:80 backup\n server sorry 192.0.2.3:80 backup\n"
     ));
-    assert_eq!(import.kept, []);
-    let servers = part(&import, "/backends/0/servers").as_array().unwrap();
+    assert_eq!(import.notes, []);
+    let servers = value_at(&import, "/backends/0/servers").as_array().unwrap();
     let names: Vec<_> = servers
         .iter()
         .map(|server| server["name"].as_str().unwrap())
@@ -235,10 +235,10 @@ fn backups_keep_their_order() {
 #[test]
 fn last_httpchk_wins() {
     let import = imported(&format!(
-        "{USUAL}backend a\n option httpchk GET /old HTTP/1.1\\r\\nHost:\\ old\n option httpchk HEAD /new\n server a 192.0.2.1:80 check\n"
+        "{DEFAULTS}backend a\n option httpchk GET /old HTTP/1.1\\r\\nHost:\\ old\n option httpchk HEAD /new\n server a 192.0.2.1:80 check\n"
     ));
     let expected = json!({"type": "http", "method": "HEAD", "path": "/new"});
-    assert_eq!(*part(&import, "/backends/0/health_check"), expected);
+    assert_eq!(*value_at(&import, "/backends/0/health_check"), expected);
 }
 
 #[test]
@@ -253,11 +253,11 @@ fn unconvertible_file_is_kept_whole() {
     ] {
         let import = imported(text);
         let is_whole = import.spec == json!({"version": 1, "haproxy_cfg": text});
-        assert!(is_whole || import.kept.is_empty(), "{text}: {import:#?}");
+        assert!(is_whole || import.notes.is_empty(), "{text}: {import:#?}");
     }
     let import = imported("defaults a\ndefaults b from a\nfrontend x from a\n bind :80\n");
     assert!(
-        import.kept[0]
+        import.notes[0]
             .message
             .starts_with("the whole file is kept as raw text, because ")
     );
@@ -322,6 +322,6 @@ proptest! {
         let import = imported(&text);
         prop_assert!(import.spec["version"] == 1);
         let is_whole = import.spec.get("haproxy_cfg").is_some();
-        prop_assert!(is_whole || rendered(&import.spec, &node(), &InProcess).is_ok());
+        prop_assert!(is_whole || render_body(&import.spec, &node(), &InProcess).is_ok());
     }
 }

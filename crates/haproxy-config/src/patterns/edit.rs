@@ -6,27 +6,27 @@ use std::sync::Arc;
 
 use hafleet_model::spec::Network;
 
-use super::{Accepts, Entry, Usage, entries};
+use super::{PatternType, Entry, PatternUsage, entries};
 
 /// The update that turns one version of a pattern file into the next.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum Edit {
+pub enum PatternEdit {
     /// Changes to individual entries.
-    Some {
+    Incremental {
         /// The entries to append.
-        more: Vec<(String, String)>,
+        added: Vec<(String, String)>,
         /// The entries whose value changes.
-        set: Vec<(String, String)>,
+        changed: Vec<(String, String)>,
         /// The keys to delete.
-        less: Vec<String>,
+        removed: Vec<String>,
     },
     /// An atomic replacement with this content.
-    Whole(Arc<str>),
+    Replace(Arc<str>),
 }
 
-impl fmt::Display for Edit {
+impl fmt::Display for PatternEdit {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let Self::Some { more: added, set: changed, less: removed } = self else {
+        let Self::Incremental { added, changed, removed } = self else {
             return f.write_str("replaced entirely");
         };
         let counts = [
@@ -47,46 +47,46 @@ impl fmt::Display for Edit {
 
 /// The most entries that are changed individually. Up to 2.8, HAProxy scans the whole file for each, which takes a
 /// millisecond with 100,000 entries.
-const MOST: usize = 1_000;
+const MAX_INCREMENTAL_ENTRIES: usize = 1_000;
 
 /// Up to this many keys, a substring search is used to avoid parsing a text.
-const FEW: usize = 16;
+const MAX_SUBSTRING_SEARCHES: usize = 16;
 
-impl Edit {
+impl PatternEdit {
     /// Returns the update from `old` to `new`, or `None` if no lookup result would change. Only the text between the
     /// first and last difference is diffed; the rest is scanned once.
-    pub fn between(old: &str, new: &Arc<str>, usage: Usage) -> Option<Self> {
-        let parts = Parts::of(old, new);
+    pub fn between(old: &str, new: &Arc<str>, usage: PatternUsage) -> Option<Self> {
+        let parts = DiffRegions::new(old, new);
         let parse = |text| entries(text, usage.has_values);
         let (before, after): (Vec<_>, Vec<_>) =
             (parse(parts.old).collect(), parse(parts.new).collect());
         if before == after {
             return None;
         }
-        let diff = Draft::of(&before, &after, usage, parse(parts.behind).next().is_none());
+        let diff = EntryDiff::compute(&before, &after, usage, parse(parts.suffix).next().is_none());
         if diff.as_ref().is_some_and(|changes| changes.len() == 0) {
             return None;
         }
         let diff = diff.filter(|changes| {
-            changes.len() <= MOST && !changes.touches([parts.ahead, parts.behind], usage)
+            changes.len() <= MAX_INCREMENTAL_ENTRIES && !changes.conflicts_with([parts.prefix, parts.suffix], usage)
         });
-        Some(diff.map_or_else(|| Self::Whole(Arc::clone(new)), Draft::into_edit))
+        Some(diff.map_or_else(|| Self::Replace(Arc::clone(new)), EntryDiff::into_edit))
     }
 }
 
 /// Two texts, split at line boundaries into a common prefix, the differing middles and a common suffix.
-struct Parts<'t> {
-    ahead: &'t str,
+struct DiffRegions<'t> {
+    prefix: &'t str,
     old: &'t str,
     new: &'t str,
-    behind: &'t str,
+    suffix: &'t str,
 }
 
-impl<'t> Parts<'t> {
-    fn of(old: &'t str, new: &'t str) -> Self {
-        let prefix_len = alike(
-            old.as_bytes().chunks(AT_ONCE),
-            new.as_bytes().chunks(AT_ONCE),
+impl<'t> DiffRegions<'t> {
+    fn new(old: &'t str, new: &'t str) -> Self {
+        let prefix_len = common_len(
+            old.as_bytes().chunks(CHUNK_SIZE),
+            new.as_bytes().chunks(CHUNK_SIZE),
             |pair| pair.0.iter().zip(pair.1).take_while(|(a, b)| a == b).count(),
         );
         // Splitting at a newline is always on a UTF-8 boundary.
@@ -94,9 +94,9 @@ impl<'t> Parts<'t> {
         let prefix = prefix.iter().rposition(|byte| *byte == b'\n');
         let (prefix, old) = old.split_at(prefix.map_or(0, |newline| newline + 1));
         let new = new.get(prefix.len()..).unwrap_or_default();
-        let suffix_len = alike(
-            old.as_bytes().rchunks(AT_ONCE),
-            new.as_bytes().rchunks(AT_ONCE),
+        let suffix_len = common_len(
+            old.as_bytes().rchunks(CHUNK_SIZE),
+            new.as_bytes().rchunks(CHUNK_SIZE),
             |pair| {
                 let both = pair.0.iter().rev().zip(pair.1.iter().rev());
                 both.take_while(|(a, b)| a == b).count()
@@ -107,20 +107,20 @@ impl<'t> Parts<'t> {
         let suffix = suffix.map_or(0, |newline| suffix_len - newline - 1);
         let (old, suffix) = old.split_at(old.len() - suffix);
         Self {
-            ahead: prefix,
+            prefix,
             old,
             new: new.get(..new.len() - suffix.len()).unwrap_or_default(),
-            behind: suffix,
+            suffix,
         }
     }
 }
 
 /// The number of bytes that are compared in one step.
-const AT_ONCE: usize = 4096;
+const CHUNK_SIZE: usize = 4096;
 
 /// Returns the number of equal bytes at the start of two chunk sequences. `count_in_chunk` counts them within the first
 /// differing pair.
-fn alike<'t>(
+fn common_len<'t>(
     left: impl Iterator<Item = &'t [u8]>,
     right: impl Iterator<Item = &'t [u8]>,
     count_in_chunk: impl Fn((&[u8], &[u8])) -> usize,
@@ -137,16 +137,16 @@ fn alike<'t>(
 
 /// The entries that differ between two versions.
 #[derive(Default)]
-struct Draft<'t> {
-    more: Vec<Entry<'t>>,
-    set: Vec<Entry<'t>>,
-    less: Vec<&'t str>,
+struct EntryDiff<'t> {
+    added: Vec<Entry<'t>>,
+    changed: Vec<Entry<'t>>,
+    removed: Vec<&'t str>,
 }
 
-impl<'t> Draft<'t> {
+impl<'t> EntryDiff<'t> {
     /// Diffs `before` and `after`. Returns `None` if a key is duplicated, or if order matters and appending the new
     /// entries, as the Runtime API does, would not preserve it. `is_at_end` means that no entries follow `after`.
-    fn of(before: &[Entry<'t>], after: &[Entry<'t>], usage: Usage, is_at_end: bool) -> Option<Self> {
+    fn compute(before: &[Entry<'t>], after: &[Entry<'t>], usage: PatternUsage, is_at_end: bool) -> Option<Self> {
         let mut old: HashMap<_, _> = before.iter().copied().collect();
         let new: HashSet<_> = after.iter().map(|(key, _)| *key).collect();
         if old.len() < before.len() || new.len() < after.len() {
@@ -156,37 +156,37 @@ impl<'t> Draft<'t> {
         let mut new_order = Vec::new();
         for (key, value) in after {
             match old.remove(key) {
-                Some(_) if usage.is_ordered && !diff.more.is_empty() => return None,
+                Some(_) if usage.is_ordered && !diff.added.is_empty() => return None,
                 Some(old_value) => {
                     new_order.push(*key);
                     if old_value != *value {
-                        diff.set.push((key, value));
+                        diff.changed.push((key, value));
                     }
                 }
-                None => diff.more.push((key, value)),
+                None => diff.added.push((key, value)),
             }
         }
-        diff.less = old.into_keys().collect();
-        diff.less.sort_unstable();
+        diff.removed = old.into_keys().collect();
+        diff.removed.sort_unstable();
         let old_order = before.iter().map(|(key, _)| *key);
         let old_order = old_order.filter(|key| new.contains(key));
-        let is_in_order = || old_order.eq(new_order) && (is_at_end || diff.more.is_empty());
+        let is_in_order = || old_order.eq(new_order) && (is_at_end || diff.added.is_empty());
         let is_valid = !usage.is_ordered || is_in_order();
         is_valid.then_some(diff)
     }
 
     fn len(&self) -> usize {
-        self.more.len() + self.set.len() + self.less.len()
+        self.added.len() + self.changed.len() + self.removed.len()
     }
 
     /// Returns whether a changed key also occurs in `others`. A command for that key would then affect both entries, or
     /// the earlier one would win.
-    fn touches(&self, others: [&str; 2], usage: Usage) -> bool {
-        let keys = self.more.iter().chain(&self.set).map(|(key, _)| *key);
-        let keys: HashSet<_> = keys.chain(self.less.iter().copied()).collect();
+    fn conflicts_with(&self, others: [&str; 2], usage: PatternUsage) -> bool {
+        let keys = self.added.iter().chain(&self.changed).map(|(key, _)| *key);
+        let keys: HashSet<_> = keys.chain(self.removed.iter().copied()).collect();
         // The same network can be written in several ways.
-        let is_by_network = usage.has_values && usage.keys == Accepts::Networks;
-        let networks = self.more.iter().filter(|_| is_by_network);
+        let is_by_network = usage.has_values && usage.keys == PatternType::Networks;
+        let networks = self.added.iter().filter(|_| is_by_network);
         let networks = networks.filter_map(|(key, _)| key.parse::<Network>().ok());
         let networks: HashSet<_> = networks.collect();
         let is_conflict = |key: &str| {
@@ -196,24 +196,24 @@ impl<'t> Draft<'t> {
         };
         // With few keys, a substring search quickly rules out a text.
         let may_contain = |text: &&str| {
-            let can_search = networks.is_empty() && keys.len() <= FEW;
+            let can_search = networks.is_empty() && keys.len() <= MAX_SUBSTRING_SEARCHES;
             !can_search || keys.iter().any(|key| text.contains(key))
         };
         let mut others = others.into_iter().filter(may_contain);
         others.any(|text| entries(text, usage.has_values).any(|(key, _)| is_conflict(key)))
     }
 
-    fn into_edit(self) -> Edit {
+    fn into_edit(self) -> PatternEdit {
         let to_owned = |entries: Vec<Entry<'_>>| {
             let entries = entries.into_iter();
             entries
                 .map(|(key, value)| (key.to_owned(), value.to_owned()))
                 .collect()
         };
-        Edit::Some {
-            more: to_owned(self.more),
-            set: to_owned(self.set),
-            less: self.less.into_iter().map(str::to_owned).collect(),
+        PatternEdit::Incremental {
+            added: to_owned(self.added),
+            changed: to_owned(self.changed),
+            removed: self.removed.into_iter().map(str::to_owned).collect(),
         }
     }
 }

@@ -3,7 +3,7 @@ use proptest::prelude::*;
 use super::*;
 
 fn edit(old: &str, new: &str, before: &str) -> String {
-    let edit = Edit::between(old, &new.into(), Usage::behind(before));
+    let edit = PatternEdit::between(old, &new.into(), PatternUsage::from_line_prefix(before));
     edit.map_or_else(|| "nothing".to_owned(), |edit| edit.to_string())
 }
 
@@ -62,7 +62,7 @@ fn equivalent_networks_force_a_replacement() {
 }
 
 /// Returns HAProxy's entries after `edit`. New entries are appended.
-fn edited(old: &str, edit: Edit, has_values: bool) -> Vec<(String, String)> {
+fn apply_edit(old: &str, edit: PatternEdit, has_values: bool) -> Vec<(String, String)> {
     let parse = |text: &str| -> Vec<_> {
         let entries = entries(text, has_values);
         entries
@@ -70,8 +70,8 @@ fn edited(old: &str, edit: Edit, has_values: bool) -> Vec<(String, String)> {
             .collect()
     };
     match edit {
-        Edit::Whole(text) => parse(&text),
-        Edit::Some { more: added, set: changed, less: removed } => {
+        PatternEdit::Replace(text) => parse(&text),
+        PatternEdit::Incremental { added, changed, removed } => {
             let mut current = parse(old);
             current.extend(added);
             for (key, value) in &mut current {
@@ -92,12 +92,12 @@ proptest! {
         new in "([abcd] ?[12]?\n|#a\n| d 2\n){0,8}([ab] 1)?",
         line_prefix in prop::sample::select(vec!["map(", "map_end(", "map_ip(", "acl a path -f "]),
     ) {
-        let usage = Usage::behind(line_prefix);
+        let usage = PatternUsage::from_line_prefix(line_prefix);
         let new: Arc<str> = new.into();
         let expected: Vec<_> = entries(&new, usage.has_values).map(|(key, value)| (key.to_owned(), value.to_owned())).collect();
-        let edit = Edit::between(&old, &new, usage);
-        let edit = edit.unwrap_or(Edit::Some { more: vec![], set: vec![], less: vec![] });
-        let actual = edited(&old, edit, usage.has_values);
+        let edit = PatternEdit::between(&old, &new, usage);
+        let edit = edit.unwrap_or(PatternEdit::Incremental { added: vec![], changed: vec![], removed: vec![] });
+        let actual = apply_edit(&old, edit, usage.has_values);
         if usage.is_ordered {
             prop_assert_eq!(actual, expected);
         } else {

@@ -9,8 +9,8 @@
 mod edit;
 mod usage;
 
-pub use edit::Edit;
-pub use usage::{Accepts, Usage};
+pub use edit::PatternEdit;
+pub use usage::{PatternType, PatternUsage};
 
 /// A key and its value. In an ACL list, the key is the pattern and the value is empty.
 pub type Entry<'t> = (&'t str, &'t str);
@@ -19,10 +19,10 @@ pub type Entry<'t> = (&'t str, &'t str);
 /// ignored, except after a list pattern. Lines that start with `#` are comments.
 pub fn entries(text: &str, has_values: bool) -> impl Iterator<Item = Entry<'_>> {
     text.split('\n')
-        .filter_map(move |line| entry(line, has_values))
+        .filter_map(move |line| parse_entry(line, has_values))
 }
 
-fn entry(line: &str, has_values: bool) -> Option<Entry<'_>> {
+fn parse_entry(line: &str, has_values: bool) -> Option<Entry<'_>> {
     let blanks = [' ', '\t'];
     if line.starts_with('#') {
         return None;

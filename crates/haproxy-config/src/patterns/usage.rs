@@ -7,7 +7,7 @@ use super::entries;
 
 /// The type that HAProxy expects for a key or value.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord)]
-pub enum Accepts {
+pub enum PatternType {
     #[default]
     Text,
     /// IP addresses and CIDRs.
@@ -18,32 +18,32 @@ pub enum Accepts {
 
 /// The combined requirements of all lines that reference a pattern file.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
-pub struct Usage {
+pub struct PatternUsage {
     /// Whether the file is a map, with a key and a value per line.
     pub has_values: bool,
     /// Whether the first matching key wins, rather than the best match.
     pub is_ordered: bool,
-    pub keys: Accepts,
-    pub values: Accepts,
+    pub keys: PatternType,
+    pub values: PatternType,
 }
 
-impl Usage {
+impl PatternUsage {
     /// Infers the usage from `before`, the part of the line that precedes the file name.
-    pub fn behind(before: &str) -> Self {
+    pub fn from_line_prefix(before: &str) -> Self {
         let before = before.trim_end_matches(|c: char| c.is_whitespace() || "\"'\\".contains(c));
         let before = before.strip_suffix("opt@").unwrap_or(before);
         match before.strip_suffix('(') {
             Some(callee) => {
                 let is_name_char = |c: char| c.is_ascii_alphanumeric() || "_-".contains(c);
                 let name_start = callee.trim_end_matches(is_name_char).len();
-                Self::of_converter(callee.get(name_start..).unwrap_or_default())
+                Self::for_converter(callee.get(name_start..).unwrap_or_default())
             }
-            None => Self::of_flags(before),
+            None => Self::for_acl(before),
         }
     }
 
     /// Combines two usages of the same file.
-    pub fn and(self, other: Self) -> Self {
+    pub fn merge(self, other: Self) -> Self {
         Self {
             has_values: self.has_values || other.has_values,
             is_ordered: self.is_ordered || other.is_ordered,
@@ -54,7 +54,7 @@ impl Usage {
 
     /// Returns the usage of a converter such as `map_dom_int` (Configuration Manual, section 7.3.1, `map`), or of an
     /// action such as `set-map`, which imposes no types.
-    fn of_converter(name: &str) -> Self {
+    fn for_converter(name: &str) -> Self {
         let Some(words) = name.strip_prefix("map") else {
             return Self {
                 has_values: name.ends_with("-map"),
@@ -63,14 +63,14 @@ impl Usage {
         };
         let mut words = words.split('_').skip(1);
         let (keys, is_ordered) = match words.next().unwrap_or("str") {
-            "str" | "beg" => (Accepts::Text, false),
-            "ip" => (Accepts::Networks, false),
-            "sub" | "dir" | "dom" | "end" => (Accepts::Text, true),
-            _ => (Accepts::Other, true),
+            "str" | "beg" => (PatternType::Text, false),
+            "ip" => (PatternType::Networks, false),
+            "sub" | "dir" | "dom" | "end" => (PatternType::Text, true),
+            _ => (PatternType::Other, true),
         };
         let values = match words.next() {
-            None | Some("str" | "key") => Accepts::Text,
-            Some(_) => Accepts::Other,
+            None | Some("str" | "key") => PatternType::Text,
+            Some(_) => PatternType::Other,
         };
         Self {
             has_values: true,
@@ -81,18 +81,18 @@ impl Usage {
     }
 
     /// Returns the usage of an ACL such as `{ src -f`. Order is irrelevant, because any match gives the same result.
-    fn of_flags(before: &str) -> Self {
+    fn for_acl(before: &str) -> Self {
         let words: Vec<_> = before.split_whitespace().collect();
         let sample = words.iter().rposition(|word| word.ends_with('{'));
         let sample = sample.map_or(2, |brace| brace + 1);
         let sample = words.get(sample..).unwrap_or_default();
         let match_flag = sample.windows(2).find(|pair| pair[0] == "-m");
         let keys = match (match_flag.map(|pair| pair[1]), sample.first()) {
-            (Some("str" | "beg" | "sub" | "dir" | "dom" | "end"), _) => Accepts::Text,
-            (Some("ip"), _) | (None, Some(&"src" | &"dst")) => Accepts::Networks,
-            (None, Some(&"path" | &"url" | &"base" | &"path_beg" | &"path_end")) => Accepts::Text,
-            (None, Some(&"hdr(host)" | &"req.hdr(host)" | &"hdr_dom(host)")) => Accepts::Text,
-            _ => Accepts::Other,
+            (Some("str" | "beg" | "sub" | "dir" | "dom" | "end"), _) => PatternType::Text,
+            (Some("ip"), _) | (None, Some(&"src" | &"dst")) => PatternType::Networks,
+            (None, Some(&"path" | &"url" | &"base" | &"path_beg" | &"path_end")) => PatternType::Text,
+            (None, Some(&"hdr(host)" | &"req.hdr(host)" | &"hdr_dom(host)")) => PatternType::Text,
+            _ => PatternType::Other,
         };
         Self {
             has_values: sample.contains(&"-M"),
@@ -102,10 +102,10 @@ impl Usage {
     }
 
     /// Returns whether HAProxy is certain to accept `text`. `false` means that HAProxy must check it.
-    pub fn is_sure_of(self, text: &str) -> bool {
+    pub fn is_known_valid(self, text: &str) -> bool {
         match (self.keys, self.values) {
-            (Accepts::Text, Accepts::Text) => true,
-            (Accepts::Networks, Accepts::Text) => {
+            (PatternType::Text, PatternType::Text) => true,
+            (PatternType::Networks, PatternType::Text) => {
                 let mut entries = entries(text, self.has_values);
                 entries.all(|(key, _)| key.trim_end() == key && key.parse::<Network>().is_ok())
             }
@@ -120,7 +120,7 @@ mod tests {
 
     #[test]
     fn usage_is_inferred_from_the_line_prefix() {
-        use Accepts::{Networks, Other, Text};
+        use PatternType::{Networks, Other, Text};
         let cases = [
             ("use_backend %[path,map(", (true, false, Text, Text)),
             ("\"hdr(host),lower,map_dom('", (true, true, Text, Text)),
@@ -141,21 +141,21 @@ mod tests {
             ("acl a method -f ", (false, false, Other, Text)),
         ];
         for (before, (has_values, is_ordered, keys, values)) in cases {
-            let expected = Usage {
+            let expected = PatternUsage {
                 has_values,
                 is_ordered,
                 keys,
                 values,
             };
-            assert_eq!(Usage::behind(before), expected, "{before}");
+            assert_eq!(PatternUsage::from_line_prefix(before), expected, "{before}");
         }
     }
 
     #[test]
     fn doubtful_content_is_not_known_valid() {
-        let networks = Usage::behind("src,map_ip(");
-        assert!(networks.is_sure_of("# x\n192.0.2.1 a\n2001:db8::/32 b c\n"));
-        assert!(!networks.is_sure_of("192.0.2.1 a\n192.0.2 b\n"));
-        assert!(!Usage::behind("acl a path -m reg -f ").is_sure_of("^/a"));
+        let networks = PatternUsage::from_line_prefix("src,map_ip(");
+        assert!(networks.is_known_valid("# x\n192.0.2.1 a\n2001:db8::/32 b c\n"));
+        assert!(!networks.is_known_valid("192.0.2.1 a\n192.0.2 b\n"));
+        assert!(!PatternUsage::from_line_prefix("acl a path -m reg -f ").is_known_valid("^/a"));
     }
 }

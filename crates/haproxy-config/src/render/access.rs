@@ -4,48 +4,48 @@ use hafleet_model::spec::{Access, Frontend, Mode, RateKey, RateLimit, RateScope,
 
 use super::condition::{Condition, except_paths};
 use super::lines::{Line, Lines};
-use super::lists::{Lists, Side};
+use super::lists::{FrontendMaps, ListMembership};
 
 /// Writes the rules that reject clients by source address.
-pub(super) fn by_network(
+pub(super) fn write_source_rules(
     lines: &mut Lines,
     path: &str,
     frontend: &Frontend,
-    lists: &mut Lists<'_>,
+    lists: &mut FrontendMaps<'_>,
 ) {
     for (index, access) in frontend.access.iter().enumerate() {
         let path = format!("{path}.access[{index}]");
-        let condition = condition(lines, &path, access);
+        let condition = access_condition(lines, &path, access);
         let mode = frontend.mode;
         if !access.deny.is_empty() {
-            let denied = lists.keep(&format!("deny:{index}"), &access.deny);
+            let denied = lists.add_networks(&format!("deny:{index}"), &access.deny);
             denied
-                .ask(refuse(lines, &path, mode, &condition), Side::In)
+                .append_condition(deny_rule(lines, &path, mode, &condition), ListMembership::In)
                 .end();
         }
         if let Some(file) = &access.deny_file {
-            let line = refuse(lines, &format!("{path}.deny_file"), mode, &condition);
-            line.fixed("{ src -f").patterns(file).fixed("}").end();
+            let line = deny_rule(lines, &format!("{path}.deny_file"), mode, &condition);
+            line.literal("{ src -f").pattern_file(file).literal("}").end();
         }
         let allowed = access.allow.as_ref();
-        let allowed = allowed.map(|allow| lists.keep(&format!("allow:{index}"), allow));
+        let allowed = allowed.map(|allow| lists.add_networks(&format!("allow:{index}"), allow));
         let line = match (&access.allow_file, &allowed) {
             (None, None) => continue,
             (Some(file), _) => {
-                let line = refuse(lines, &format!("{path}.allow_file"), mode, &condition);
-                line.fixed("!{ src -f").patterns(file).fixed("}")
+                let line = deny_rule(lines, &format!("{path}.allow_file"), mode, &condition);
+                line.literal("!{ src -f").pattern_file(file).literal("}")
             }
-            (None, Some(_)) => refuse(lines, &path, mode, &condition),
+            (None, Some(_)) => deny_rule(lines, &path, mode, &condition),
         };
         match allowed {
-            Some(allowed) => allowed.ask(line, Side::Out).end(),
+            Some(allowed) => allowed.append_condition(line, ListMembership::Out).end(),
             None => line.end(),
         }
     }
 }
 
 /// Starts a rule that rejects clients.
-fn refuse<'l>(lines: &'l mut Lines, path: &str, mode: Mode, condition: &Condition<'_>) -> Line<'l> {
+fn deny_rule<'l>(lines: &'l mut Lines, path: &str, mode: Mode, condition: &Condition<'_>) -> Line<'l> {
     let rule = match mode {
         Mode::Http => "http-request deny if",
         Mode::Tcp => "tcp-request content reject if",
@@ -53,7 +53,7 @@ fn refuse<'l>(lines: &'l mut Lines, path: &str, mode: Mode, condition: &Conditio
     condition.append(lines.line(path, rule))
 }
 
-fn condition<'a>(lines: &mut Lines, path: &str, access: &'a Access) -> Condition<'a> {
+fn access_condition<'a>(lines: &mut Lines, path: &str, access: &'a Access) -> Condition<'a> {
     Condition::new(
         lines,
         path,
@@ -63,57 +63,57 @@ fn condition<'a>(lines: &mut Lines, path: &str, access: &'a Access) -> Condition
 }
 
 /// Returns the name of the `userlist` section for access rule `index`.
-fn userlist(frontend: &Frontend, index: usize) -> String {
+fn userlist_name(frontend: &Frontend, index: usize) -> String {
     format!("{}:users:{index}", frontend.name)
 }
 
 /// Writes the rules that require basic authentication.
-pub(super) fn by_password(
+pub(super) fn write_auth_rules(
     lines: &mut Lines,
     path: &str,
     frontend: &Frontend,
-    lists: &mut Lists<'_>,
+    lists: &mut FrontendMaps<'_>,
 ) {
     for (index, access) in frontend.access.iter().enumerate() {
         if access.users.is_empty() {
             continue;
         }
         let path = format!("{path}.access[{index}]");
-        let condition = condition(lines, &path, access);
+        let condition = access_condition(lines, &path, access);
         let line = lines.line(&path, "http-request auth");
-        let line = line.option("realm", access.realm.as_ref()).fixed("if");
-        let line = condition.append(line).fixed("!{");
+        let line = line.option("realm", access.realm.as_ref()).literal("if");
+        let line = condition.append(line).literal("!{");
         let line = line
-            .word(format!("http_auth({})", userlist(frontend, index)))
-            .fixed("}");
+            .word(format!("http_auth({})", userlist_name(frontend, index)))
+            .literal("}");
         if access.without_password.is_empty() {
             line.end();
         } else {
-            let exempt = lists.keep(&format!("free:{index}"), &access.without_password);
-            exempt.ask(line, Side::Out).end();
+            let exempt = lists.add_networks(&format!("free:{index}"), &access.without_password);
+            exempt.append_condition(line, ListMembership::Out).end();
         }
     }
 }
 
 /// Writes the rate limits, each with a sticky counter that no raw line uses.
-pub(super) fn limits(lines: &mut Lines, path: &str, frontend: &Frontend, lists: &mut Lists<'_>) {
+pub(super) fn write_rate_limits(lines: &mut Lines, path: &str, frontend: &Frontend, lists: &mut FrontendMaps<'_>) {
     let raw = frontend.raw.iter();
     let counters = COUNTERS
         .iter()
         .filter(|counter| !raw.clone().any(|line| line.contains(counter.name)));
-    let mut counters = counters.take(RateLimit::MOST);
+    let mut counters = counters.take(RateLimit::MAX_PER_FRONTEND);
     for (index, limit) in frontend.rate_limits.iter().enumerate() {
         let path = format!("{path}.rate_limits[{index}]");
         match counters.next() {
             Some(counter) => {
-                let location = Place {
+                let location = LimitLocation {
                     path: &path,
                     frontend,
                     index,
                 };
-                one_limit(lines, location, limit, counter, lists);
+                write_rate_limit(lines, location, limit, counter, lists);
             }
-            None => lines.fault(
+            None => lines.report_error(
                 &path,
                 "HAProxy has three sticky counters (sc0, sc1, sc2), and `raw` lines use some of \
                  them: use fewer rate limits or counters",
@@ -123,80 +123,80 @@ pub(super) fn limits(lines: &mut Lines, path: &str, frontend: &Frontend, lists: 
 }
 
 /// One of HAProxy's sticky counters (Configuration Manual, section 4.2, `http-request track-sc0`).
-struct Counter {
+struct StickyCounter {
     name: &'static str,
-    track: &'static str,
-    rate: &'static str,
+    track_action: &'static str,
+    over_limit_condition: &'static str,
 }
 
-const COUNTERS: [Counter; 3] = [
-    Counter {
+const COUNTERS: [StickyCounter; 3] = [
+    StickyCounter {
         name: "sc0",
-        track: "http-request track-sc0",
-        rate: "{ sc_http_req_rate(0),sub(txn.hafleet_most) gt 0 }",
+        track_action: "http-request track-sc0",
+        over_limit_condition: "{ sc_http_req_rate(0),sub(txn.hafleet_most) gt 0 }",
     },
-    Counter {
+    StickyCounter {
         name: "sc1",
-        track: "http-request track-sc1",
-        rate: "{ sc_http_req_rate(1),sub(txn.hafleet_most) gt 0 }",
+        track_action: "http-request track-sc1",
+        over_limit_condition: "{ sc_http_req_rate(1),sub(txn.hafleet_most) gt 0 }",
     },
-    Counter {
+    StickyCounter {
         name: "sc2",
-        track: "http-request track-sc2",
-        rate: "{ sc_http_req_rate(2),sub(txn.hafleet_most) gt 0 }",
+        track_action: "http-request track-sc2",
+        over_limit_condition: "{ sc_http_req_rate(2),sub(txn.hafleet_most) gt 0 }",
     },
 ];
 
 /// The sample that identifies a client: its IPv4 address, or its IPv6 /64.
-const CLIENT: &str = "src,ipmask(32,64)";
+const CLIENT_KEY: &str = "src,ipmask(32,64)";
 
 /// The position of a rate limit in the spec.
 #[derive(Clone, Copy)]
-struct Place<'a> {
+struct LimitLocation<'a> {
     path: &'a str,
     frontend: &'a Frontend,
     index: usize,
 }
 
-fn table(frontend: &Frontend, index: usize) -> String {
+fn rate_table_name(frontend: &Frontend, index: usize) -> String {
     format!("{}:limit:{index}", frontend.name)
 }
 
 /// A fleet-wide rate limit, for which nodes exchange their counters.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct SharedRate {
+pub struct SharedRateLimit {
     /// The stick table in which HAProxy counts requests per client address.
     pub table: String,
     /// The stick table that holds the other nodes' counts in `gpc0`. Entries expire after 5 s.
-    pub others: String,
+    pub peer_table: String,
     /// The number of requests allowed per period.
     pub requests: u32,
 }
 
-impl SharedRate {
-    fn of(frontend: &Frontend, index: usize, limit: &RateLimit) -> Option<Self> {
+impl SharedRateLimit {
+    fn for_limit(frontend: &Frontend, index: usize, limit: &RateLimit) -> Option<Self> {
         (limit.scope == RateScope::Fleet).then(|| Self {
-            table: table(frontend, index),
-            others: format!("{}:others:{index}", frontend.name),
+            table: rate_table_name(frontend, index),
+            peer_table: format!("{}:others:{index}", frontend.name),
             requests: limit.requests,
         })
     }
 
     /// Returns the fleet-wide rate limits of `frontend`.
-    pub(super) fn all_of(frontend: &Frontend) -> impl Iterator<Item = Self> {
+    pub(super) fn for_frontend(frontend: &Frontend) -> impl Iterator<Item = Self> {
         let limits = frontend.rate_limits.iter().enumerate();
-        limits.filter_map(|(index, limit)| Self::of(frontend, index, limit))
+        limits.filter_map(|(index, limit)| Self::for_limit(frontend, index, limit))
     }
 }
 
-fn one_limit(
+fn write_rate_limit(
     lines: &mut Lines,
-    location: Place<'_>,
+    location: LimitLocation<'_>,
     limit: &RateLimit,
-    counter: &Counter,
-    lists: &mut Lists<'_>,
+    counter: &StickyCounter,
+    lists: &mut FrontendMaps<'_>,
 ) {
-    let Place {
+    let LimitLocation {
         path,
         frontend,
         index,
@@ -208,64 +208,64 @@ fn one_limit(
         limit.path_prefix.as_deref(),
     );
     let key = match (limit.by, &limit.header) {
-        (RateKey::Address, _) => CLIENT.to_owned(),
+        (RateKey::Address, _) => CLIENT_KEY.to_owned(),
         (RateKey::Path, _) => "path".to_owned(),
         (RateKey::Header, name) => {
             let name = name.as_deref().unwrap_or_default();
-            super::expect_name(lines, &format!("{path}.header"), name);
+            super::validate_name(lines, &format!("{path}.header"), name);
             format!("req.fhdr({name})")
         }
     };
-    let line = lines.line(path, counter.track).word(key);
-    let line = line.fixed("table").word(table(frontend, index));
+    let line = lines.line(path, counter.track_action).word(key);
+    let line = line.literal("table").word(rate_table_name(frontend, index));
     let is_unconditional =
-        condition.is_always() && limit.except_paths.is_empty() && limit.except_networks.is_empty();
+        condition.matches_all() && limit.except_paths.is_empty() && limit.except_networks.is_empty();
     let line = condition.append(line.flag("if", !is_unconditional));
     let line = except_paths(line, &limit.except_paths);
     if limit.except_networks.is_empty() {
         line.end();
     } else {
-        let exempt = lists.keep(&format!("uncounted:{index}"), &limit.except_networks);
-        exempt.ask(line, Side::Out).end();
+        let exempt = lists.add_networks(&format!("uncounted:{index}"), &limit.except_networks);
+        exempt.append_condition(line, ListMembership::Out).end();
     }
     let line = lines.line(path, "http-request deny deny_status 429 if");
-    let (line, converters) = match SharedRate::of(frontend, index, limit) {
+    let (line, converters) = match SharedRateLimit::for_limit(frontend, index, limit) {
         Some(shared) => {
             let peer_count = format!(
-                "{CLIENT},table_gpc0({}),set-var(txn.hafleet_others)",
-                shared.others
+                "{CLIENT_KEY},table_gpc0({}),set-var(txn.hafleet_others)",
+                shared.peer_table
             );
-            let line = line.fixed("{").word(peer_count).fixed("-m found }");
+            let line = line.literal("{").word(peer_count).literal("-m found }");
             (line, ",sub(txn.hafleet_others),set-var(txn.hafleet_most)")
         }
         None => (line, ",set-var(txn.hafleet_most)"),
     };
     let key = format!("limit:{index}");
     lists
-        .number(line.fixed("{"), &key, limit.requests, converters)
-        .fixed("-m found }")
-        .fixed(counter.rate)
+        .append_number(line.literal("{"), &key, limit.requests, converters)
+        .literal("-m found }")
+        .literal(counter.over_limit_condition)
         .end();
 }
 
 /// Writes the sections that the rules refer to: user lists and stick tables.
-pub(super) fn sections(lines: &mut Lines, path: &str, frontend: &Frontend) {
+pub(super) fn write_sections(lines: &mut Lines, path: &str, frontend: &Frontend) {
     for (index, access) in frontend.access.iter().enumerate() {
         if access.users.is_empty() {
             continue;
         }
         let path = format!("{path}.access[{index}].users");
         let section = lines.section(&path, "userlist");
-        section.word(userlist(frontend, index)).end();
+        section.word(userlist_name(frontend, index)).end();
         for (name, password) in &access.users {
             let line = lines.line(&path, "user").word(name);
-            line.fixed("password").word(password.as_str()).end();
+            line.literal("password").word(password.as_str()).end();
         }
     }
     for (index, limit) in frontend.rate_limits.iter().enumerate() {
         let path = format!("{path}.rate_limits[{index}]");
         let section = lines.section(&path, "backend");
-        section.word(table(frontend, index)).end();
+        section.word(rate_table_name(frontend, index)).end();
         let line = lines.line(
             &path,
             match limit.by {
@@ -275,12 +275,12 @@ pub(super) fn sections(lines: &mut Lines, path: &str, frontend: &Frontend) {
                 }
             },
         );
-        line.word(twice(limit.per))
-            .fixed("store")
+        line.word(entry_expiry(limit.per))
+            .literal("store")
             .word(format!("http_req_rate({})", limit.per))
             .end();
-        if let Some(shared) = SharedRate::of(frontend, index, limit) {
-            lines.section(&path, "backend").word(shared.others).end();
+        if let Some(shared) = SharedRateLimit::for_limit(frontend, index, limit) {
+            lines.section(&path, "backend").word(shared.peer_table).end();
             let stick_table = "stick-table type ipv6 size 100k expire 5s store gpc0";
             lines.line(&path, stick_table).end();
         }
@@ -288,7 +288,7 @@ pub(super) fn sections(lines: &mut Lines, path: &str, frontend: &Frontend) {
 }
 
 /// Returns twice the rate period, because HAProxy computes a rate from the current and the previous period.
-fn twice(period: TimeSpan) -> TimeSpan {
+fn entry_expiry(period: TimeSpan) -> TimeSpan {
     let max_millis = i32::MAX.unsigned_abs();
     let millis = u32::try_from(period.duration().as_millis()).unwrap_or(max_millis);
     TimeSpan::from_millis(millis.saturating_mul(2).min(max_millis))

@@ -6,66 +6,66 @@
 use std::collections::BTreeMap;
 
 use hafleet_model::Spec;
-use hafleet_model::spec::{Challenge, Finding};
+use hafleet_model::spec::{Challenge, Diagnostic};
 
-use super::condition::{HostPattern, normal_host};
+use super::condition::{HostPattern, normalize_host};
 use super::routes::RenderedMap;
-use crate::certificates::Held;
+use crate::certificates::InstalledCertificates;
 
 /// The map from each name that uses HTTP-01 to the thumbprint of the account key.
-pub(super) const MAP: &str = "acme";
+pub(super) const MAP_NAME: &str = "acme";
 
 /// The frontend rules that respond to challenges. Challenges for other names reach the applications, which may order
 /// their own certificates.
-pub const ANSWER_TO_ISSUERS: [&str; 2] = [
+pub const ACME_CHALLENGE_RULES: [&str; 2] = [
     r#"http-request set-var(txn.hafleet_acme) "req.hdr(host),lower,regsub(:[0-9]*\$,),rtrim(.),map_str('${HAFLEET_MAPS}/acme.map')" if { path -m reg ^/[.]well-known/acme-challenge/[A-Za-z0-9_-]+$ }"#,
     "http-request return status 200 content-type text/plain lf-string %[path,field(4,/)].%[var(txn.hafleet_acme)] if { var(txn.hafleet_acme) -m found }",
 ];
 
 /// Returns whether any certificate in `spec` uses HTTP-01.
-pub(super) fn is_asked(spec: &Spec) -> bool {
+pub(super) fn uses_http_challenge(spec: &Spec) -> bool {
     let mut orders = spec.certificates.iter();
     orders.any(|order| order.challenge() == Challenge::Http)
 }
 
 /// Builds the thumbprint map. It is empty until the fleet has an account key.
-pub(super) fn map(spec: &Spec, certificates: &Held) -> RenderedMap {
+pub(super) fn thumbprint_map(spec: &Spec, certificates: &InstalledCertificates) -> RenderedMap {
     let orders = spec.certificates.iter();
     let orders = orders.filter(|order| order.challenge() == Challenge::Http);
     let names = orders.flat_map(|order| &order.names);
     let entries: BTreeMap<_, _> = certificates.thumbprint().map_or_else(BTreeMap::new, |thumbprint| {
-        let exact = names.filter_map(|name| match normal_host(name) {
+        let exact = names.filter_map(|name| match normalize_host(name) {
             HostPattern::Exact(name) => Some((name, thumbprint.to_owned())),
-            HostPattern::Below(_) => None,
+            HostPattern::Suffix(_) => None,
         });
         exact.collect()
     });
     RenderedMap {
-        name: MAP.to_owned(),
+        name: MAP_NAME.to_owned(),
         entries: entries.into_iter().collect(),
         is_ordered: false,
     }
 }
 
 /// Returns an error if no rule in `config` uses the map, because no challenge could then succeed.
-pub(super) fn fault(config: &str) -> Option<Finding> {
-    let has_rules = config.contains(&format!("/{MAP}.map"));
+pub(super) fn missing_rules_error(config: &str) -> Option<Diagnostic> {
+    let has_rules = config.contains(&format!("/{MAP_NAME}.map"));
     let message = format!(
         "no frontend in mode http responds to ACME HTTP-01 challenges: add one, use `challenge: \
          dns`, or put these lines before the other rules of your frontend\n{}",
-        ANSWER_TO_ISSUERS.join("\n")
+        ACME_CHALLENGE_RULES.join("\n")
     );
-    (!has_rules).then(|| Finding::new("certificates", message))
+    (!has_rules).then(|| Diagnostic::new("certificates", message))
 }
 
 #[cfg(test)]
 mod tests {
-    use super::super::prelude::MAPS;
+    use super::super::prelude::MAPS_DIR_VAR;
     use super::*;
 
     #[test]
     fn rules_reference_the_map() {
-        assert!(ANSWER_TO_ISSUERS[0].contains(&format!("${{{MAPS}}}/{MAP}.map")));
-        assert_eq!(fault(ANSWER_TO_ISSUERS[0]), None);
+        assert!(ACME_CHALLENGE_RULES[0].contains(&format!("${{{MAPS_DIR_VAR}}}/{MAP_NAME}.map")));
+        assert_eq!(missing_rules_error(ACME_CHALLENGE_RULES[0]), None);
     }
 }

@@ -7,7 +7,7 @@ const DISABLED: &str = " disabled";
 
 /// Adds or removes `disabled` on the line of a structured server. `origins` identifies the lines of `body` that belong
 /// to structured servers.
-pub(super) fn disable(
+pub(super) fn set_disabled(
     body: &mut String,
     origins: &[Origin],
     (backend, server): (&str, &str),

@@ -6,9 +6,9 @@ use std::sync::Arc;
 use hafleet_model::spec::{Backend, Server, Spec, load};
 use proptest::prelude::*;
 
-use super::{FULL, faults, node, structure};
+use super::{FULL, render_errors, node, structure};
 use crate::fixture::InProcess;
-use crate::render::{Held, Machine, render, render_with};
+use crate::render::{InstalledCertificates, HaproxyPlatform, render, render_with};
 
 #[test]
 fn invalid_value_is_reported_with_its_path() {
@@ -18,7 +18,7 @@ fn invalid_value_is_reported_with_its_path() {
     spec.frontends[0].routes[0].host = Some("}".into());
     spec.frontends[0].routes[1].path_prefix = Some("-f".into());
     spec.global.user = Some("x\nuser root".into());
-    let paths: Vec<_> = faults(&spec).into_iter().map(|diagnostic| diagnostic.path).collect();
+    let paths: Vec<_> = render_errors(&spec).into_iter().map(|diagnostic| diagnostic.path).collect();
     let expected = [
         "global.user",
         "frontends[0].routes[0].host",
@@ -39,7 +39,7 @@ fn server(backend: &mut Backend, index: usize) -> &mut Server {
 }
 
 /// Sets the non-raw text field number `field` to `value`.
-fn put(spec: &mut Spec, field: usize, value: &str) {
+fn set_field(spec: &mut Spec, field: usize, value: &str) {
     let value = || value.to_owned();
     let (frontend, backend) = (&mut spec.frontends[0], &mut spec.backends[0]);
     let tls = frontend.binds[1].tls.as_mut().unwrap();
@@ -94,7 +94,7 @@ proptest! {
         intervals in (1..3_u8, 1..3_u8),
     ) {
         let render = |spec: &Spec, previous| {
-            render_with(spec, &node(), Machine::default(), &Held::default(), &InProcess, previous).unwrap()
+            render_with(spec, &node(), HaproxyPlatform::default(), &InstalledCertificates::default(), &InProcess, previous).unwrap()
         };
         let previous = render(&with_servers(&first, intervals.0), None);
         let spec = with_servers(&second, intervals.1);
@@ -107,7 +107,7 @@ proptest! {
         backups in 0..4_u8,
     ) {
         let render = |spec: &Spec, previous: Option<&_>| {
-            render_with(spec, &node(), Machine::default(), &Held::default(), &InProcess, previous).unwrap()
+            render_with(spec, &node(), HaproxyPlatform::default(), &InstalledCertificates::default(), &InProcess, previous).unwrap()
         };
         let mut spec = with_servers(&BTreeMap::new(), 1);
         let mut previous = render(&spec, None);
@@ -127,8 +127,8 @@ proptest! {
     fn no_value_changes_the_structure(field in 0..24_usize, value in r#"\PC{0,12}|.{0,6}|[a-z{}'\"\\$%# ;|-]{1,9}"#) {
         static PLAIN: std::sync::LazyLock<Spec> = std::sync::LazyLock::new(|| load(FULL).unwrap().spec);
         let (mut plain, mut spec) = (PLAIN.clone(), PLAIN.clone());
-        put(&mut plain, field, "x");
-        put(&mut spec, field, &value);
+        set_field(&mut plain, field, "x");
+        set_field(&mut spec, field, &value);
         if let Ok(config) = render(&spec, &node(), &InProcess) {
             let mut expected = structure(&render(&plain, &node(), &InProcess).unwrap());
             let mut changed = structure(&config);

@@ -8,17 +8,17 @@ use hafleet_model::Digest;
 use hafleet_model::report::NodeContext;
 use hafleet_model::spec::{Backend, Cookie, HashType, HealthCheck, HealthCheckType, TimeSpan};
 
-use super::beside::{Beside, pages};
-use super::kinds::Kinds;
+use super::aux_files::{AuxFiles, write_error_pages};
+use super::backend_templates::BackendTemplates;
 use super::lines::{Line, Lines, Origin};
-use super::server::{RenderedServer, Traits, server};
-use super::server_keys::{KnownBy, ids};
-use super::{Machine, expect_name, process, strip};
+use super::server::{RenderedServer, ServerSettings, render_server};
+use super::server_keys::{ServerHashKey, derive_server_ids};
+use super::{HaproxyPlatform, validate_name, global_defaults, strip};
 use crate::render::AdminState;
 
 /// In a backend with at least this many servers, each server is written with the ID that HAProxy would assign. Without
 /// IDs, HAProxy compares all pairs of names, and takes seconds to start with 10,000 servers.
-const MANY: usize = 500;
+const EXPLICIT_IDS_THRESHOLD: usize = 500;
 
 /// A structured backend as it was rendered, with the details that the planner needs.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -27,28 +27,28 @@ pub struct RenderedBackend {
     /// Whether servers can be added and removed at runtime.
     pub is_dynamic: bool,
     /// The digest of the health check, if there is one.
-    pub check: Option<Digest>,
+    pub check_digest: Option<Digest>,
     /// Whether health checks that HAProxy has loaded can be enabled and disabled at runtime.
-    pub is_check_apart: bool,
+    pub can_toggle_checks: bool,
     /// The servers, sorted by name.
     pub servers: Vec<Arc<RenderedServer>>,
     /// The names of the backup servers in failover order. Empty if the backend has discovery sources.
     pub backups: Vec<Arc<str>>,
     /// How long connections to a removed server may stay open, if the backend sets it.
-    pub patience: Option<Duration>,
+    pub drain_timeout: Option<Duration>,
     /// The name of the backend template (a `defaults` section) from which such backends can be created at runtime.
-    pub kind: Option<Arc<str>>,
+    pub template: Option<Arc<str>>,
     /// Whether clients get errors while the backend has no server: a frontend routes to it, and it has no raw line that
     /// could respond instead.
     pub needs_servers: bool,
     /// For each entry of `servers`, its index in the spec.
-    order: Vec<usize>,
-    traits: Traits,
+    spec_indices: Vec<usize>,
+    server_settings: ServerSettings,
 }
 
 impl RenderedBackend {
     /// Returns the number of servers that should receive requests.
-    pub fn expected(&self) -> u64 {
+    pub fn expected_servers(&self) -> u64 {
         let servers = self.servers.iter();
         let serving =
             servers.filter(|server| server.weight > 0 && server.admin == AdminState::Ready);
@@ -57,18 +57,18 @@ impl RenderedBackend {
 
     /// Returns whether both backends accept the same server options. No other backend setting affects whether HAProxy
     /// accepts a server.
-    pub fn is_like(&self, other: &Self) -> bool {
-        let settings = Traits {
-            backend: Arc::clone(&other.traits.backend),
-            ..self.traits.clone()
+    pub fn accepts_same_servers(&self, other: &Self) -> bool {
+        let settings = ServerSettings {
+            backend: Arc::clone(&other.server_settings.backend),
+            ..self.server_settings.clone()
         };
-        self.is_dynamic && settings == other.traits
+        self.is_dynamic && settings == other.server_settings
     }
 
     /// Returns the fixed options of the servers. Consecutive duplicates are skipped, but other duplicates may remain.
-    pub fn forms(&self) -> impl Iterator<Item = &Arc<str>> {
+    pub fn options(&self) -> impl Iterator<Item = &Arc<str>> {
         let mut previous: Option<&Arc<str>> = None;
-        let forms = self.servers.iter().map(|server| &server.form);
+        let forms = self.servers.iter().map(|server| &server.fixed_options);
         forms.filter(move |current| {
             let prior = previous.replace(current);
             prior.is_none_or(|prior| !Arc::ptr_eq(prior, current))
@@ -78,37 +78,37 @@ impl RenderedBackend {
 
 /// The inputs for rendering a backend, other than its own spec.
 #[derive(Debug, Clone, Copy)]
-pub(super) struct Context<'a> {
+pub(super) struct BackendContext<'a> {
     pub(super) node: &'a NodeContext,
-    pub(super) machine: Machine,
+    pub(super) platform: HaproxyPlatform,
     pub(super) has_agent_check: bool,
     /// Whether `defaults` has a raw `default-server` line.
     pub(super) has_default_server: bool,
     /// The lengths of the path prefixes that routes strip, by backend.
-    pub(super) stripped: &'a BTreeMap<&'a str, BTreeSet<usize>>,
+    pub(super) strip_lengths: &'a BTreeMap<&'a str, BTreeSet<usize>>,
     /// The backends that frontends route to.
-    pub(super) led_to: &'a BTreeSet<&'a str>,
+    pub(super) routed_backends: &'a BTreeSet<&'a str>,
     /// The spec files that servers use as CA files.
-    pub(super) authorities: &'a Arc<BTreeSet<String>>,
+    pub(super) ca_files: &'a Arc<BTreeSet<String>>,
     /// The previous rendering of this backend.
-    pub(super) last: Option<&'a RenderedBackend>,
+    pub(super) previous: Option<&'a RenderedBackend>,
 }
 
 /// Writes the section for `backend`, whose spec path is `path`.
-pub(super) fn backend(
+pub(super) fn write_backend(
     lines: &mut Lines,
     path: &str,
     backend: &Backend,
-    context: Context<'_>,
-    aux_files: &mut Beside,
-    templates: &mut Kinds,
+    context: BackendContext<'_>,
+    aux_files: &mut AuxFiles,
+    templates: &mut BackendTemplates,
 ) -> RenderedBackend {
-    expect_name(lines, &format!("{path}.name"), &backend.name);
+    validate_name(lines, &format!("{path}.name"), &backend.name);
     lines.section(path, "backend").word(&backend.name).end();
     let section_start = lines.mark();
     lines
         .line(&format!("{path}.mode"), "mode")
-        .fixed(backend.mode.as_str())
+        .literal(backend.mode.as_str())
         .end();
     let mut line = lines.line(&format!("{path}.balance"), "balance");
     for word in backend.balance.split_whitespace() {
@@ -117,82 +117,82 @@ pub(super) fn backend(
     line.end();
     if let Some(hash_type) = backend.hash_type {
         let line = lines.line(&format!("{path}.hash_type"), "hash-type");
-        line.fixed(match hash_type {
+        line.literal(match hash_type {
             HashType::Consistent => "consistent",
             HashType::MapBased => "map-based",
         })
         .end();
     }
-    process::timeouts(lines, path, &backend.timeouts);
+    global_defaults::write_timeouts(lines, path, &backend.timeouts);
     // A shared file name lets backends with identical pages share a backend template.
-    let owner = match context.machine.takes_backends {
+    let owner = match context.platform.supports_dynamic_backends {
         true => "backends",
         false => &backend.name,
     };
-    pages(lines, path, owner, &backend.error_pages, aux_files);
+    write_error_pages(lines, path, owner, &backend.error_pages, aux_files);
     if let Some(settings) = &backend.cookie {
-        cookie(lines, &format!("{path}.cookie"), settings);
+        write_cookie(lines, &format!("{path}.cookie"), settings);
     }
     if let Some(check) = &backend.health_check {
         let path = format!("{path}.health_check");
-        health_check(lines, &path, check, is_check_apart(backend, context));
+        write_health_check(lines, &path, check, can_toggle_checks(backend, context));
     }
     for length in context
-        .stripped
+        .strip_lengths
         .get(backend.name.as_str())
         .into_iter()
         .flatten()
     {
-        strip::take_off(lines, path, *length);
+        strip::write_rules(lines, path, *length);
     }
-    process::raw(lines, path, &backend.raw);
+    global_defaults::write_raw(lines, path, &backend.raw);
 
-    let server_settings = Traits {
+    let server_settings = ServerSettings {
         backend: backend.name.as_str().into(),
         mode: backend.mode,
         proto: backend.proto,
-        automatic_sni: context.machine.automatic_sni,
+        automatic_sni: context.platform.automatic_sni,
         health_check: backend.health_check.clone(),
         has_cookie: has_cookie(backend),
-        known_by: backend.is_consistent().then_some(context.machine.known_by),
-        is_weight_ours: has_changeable_weights(backend) && !context.has_agent_check,
+        hash_key: backend.is_consistent().then_some(context.platform.hash_key),
+        can_set_weight: has_dynamic_weights(backend) && !context.has_agent_check,
         is_dynamic: is_dynamic(backend, context),
-        is_check_apart: is_check_apart(backend, context),
-        authorities: Arc::clone(context.authorities),
+        can_toggle_checks: can_toggle_checks(backend, context),
+        ca_files: Arc::clone(context.ca_files),
     };
     let can_add_at_runtime = server_settings.is_dynamic && backend.raw.is_empty();
-    let template = can_add_at_runtime.then(|| templates.of(lines, section_start)).flatten();
-    let order = by_name(backend, context.last);
-    let (servers, backups) = servers(lines, path, (backend, &order), &server_settings, context);
-    let check = match context.last {
-        Some(previous) if previous.traits.health_check == backend.health_check => previous.check,
-        _ => backend.health_check.as_ref().map(digest),
+    let template = can_add_at_runtime.then(|| templates.get_or_insert(lines, section_start)).flatten();
+    let order = indices_by_name(backend, context.previous);
+    let (servers, backups) = write_servers(lines, path, (backend, &order), &server_settings, context);
+    let check = match context.previous {
+        Some(previous) if previous.server_settings.health_check == backend.health_check => previous.check_digest,
+        _ => backend.health_check.as_ref().map(health_check_digest),
     };
     RenderedBackend {
         name: backend.name.clone(),
         is_dynamic: server_settings.is_dynamic,
-        check,
-        is_check_apart: server_settings.is_check_apart,
+        check_digest: check,
+        can_toggle_checks: server_settings.can_toggle_checks,
         servers,
         backups: match backend.sources.is_empty() {
             true => backups,
             false => Vec::new(),
         },
-        patience: backend.drain_timeout.map(TimeSpan::duration),
-        kind: template,
-        needs_servers: backend.raw.is_empty() && context.led_to.contains(backend.name.as_str()),
-        order,
-        traits: server_settings,
+        drain_timeout: backend.drain_timeout.map(TimeSpan::duration),
+        template,
+        needs_servers: backend.raw.is_empty() && context.routed_backends.contains(backend.name.as_str()),
+        spec_indices: order,
+        server_settings,
     }
 }
 
 /// Returns the spec indices of the servers, sorted by server name. If only one server was appended, the `previous`
 /// order is reused.
-fn by_name(backend: &Backend, previous: Option<&RenderedBackend>) -> Vec<usize> {
+fn indices_by_name(backend: &Backend, previous: Option<&RenderedBackend>) -> Vec<usize> {
     let servers = &backend.servers;
     let key = |index: &usize| (servers.get(*index).map(|server| &server.name), *index);
-    let previous = previous.filter(|previous| previous.order.len() <= servers.len());
-    let mut order = previous.map(|previous| previous.order.clone()).unwrap_or_default();
+    let previous = previous.filter(|previous| previous.spec_indices.len() <= servers.len());
+    let mut order = previous.map(|previous| previous.spec_indices.clone()).unwrap_or_default();
     let appended = order.len()..servers.len();
     let is_unchanged = |(rendered, index): (&Arc<RenderedServer>, &usize)| {
         // Compare by value, because the server before a new one is parsed again with it.
@@ -212,24 +212,24 @@ fn by_name(backend: &Backend, previous: Option<&RenderedBackend>) -> Vec<usize> 
 /// backup. Unchanged servers are reused from the previous rendering, since typically only a few of thousands differ.
 ///
 /// Returns the servers in name order, and the names of the backups in written order.
-fn servers(
+fn write_servers(
     lines: &mut Lines,
     path: &str,
     (backend, order): (&Backend, &[usize]),
-    settings: &Traits,
-    context: Context<'_>,
+    settings: &ServerSettings,
+    context: BackendContext<'_>,
 ) -> (Vec<Arc<RenderedServer>>, Vec<Arc<str>>) {
     let sorted = order.iter();
     let sorted = sorted.filter_map(|index| Some((*index, backend.servers.get(*index)?)));
-    let ids = match settings.known_by {
-        Some(KnownBy::Id) => ids(&backend.servers),
-        Some(KnownBy::Address) | None => Vec::new(),
+    let ids = match settings.hash_key {
+        Some(ServerHashKey::Id) => derive_server_ids(&backend.servers),
+        Some(ServerHashKey::Address) | None => Vec::new(),
     };
-    let previous = context.last.filter(|previous| previous.traits == *settings);
+    let previous = context.previous.filter(|previous| previous.server_settings == *settings);
     // A server's ID depends on the other servers, so such lines cannot be reused.
     let previous = previous.filter(|_| ids.is_empty());
     let mut previous = previous.into_iter().flat_map(|previous| &previous.servers).peekable();
-    let has_explicit_ids = backend.servers.len() >= MANY && !has_own_servers(backend);
+    let has_explicit_ids = backend.servers.len() >= EXPLICIT_IDS_THRESHOLD && !has_raw_servers(backend);
     let has_explicit_ids = has_explicit_ids && ids.is_empty();
     let backend_path: Arc<str> = path.into();
     let mut rendered: Vec<Arc<RenderedServer>> = Vec::with_capacity(order.len());
@@ -246,11 +246,11 @@ fn servers(
                 let neighbour = rendered.last().map(Arc::as_ref);
                 let path = origin(index).to_string();
                 let id = ids.get(index).copied();
-                let entry = server(lines, &path, (source, id), settings, context.node, neighbour);
+                let entry = render_server(lines, &path, (source, id), settings, context.node, neighbour);
                 Arc::new(entry)
             }
         };
-        lines.server_shape(&entry.line);
+        lines.add_server_to_signature(&entry.line);
         if source.backup {
             backups.push((index, Arc::clone(&entry)));
         }
@@ -278,11 +278,11 @@ fn servers(
 /// - no raw line defines servers.
 ///
 /// See Configuration Manual, section 5.2, and Management Guide, section 9.3, `add server`.
-fn is_dynamic(backend: &Backend, context: Context<'_>) -> bool {
-    has_changeable_weights(backend)
+fn is_dynamic(backend: &Backend, context: BackendContext<'_>) -> bool {
+    has_dynamic_weights(backend)
         && !backend.balance.starts_with("first")
-        && (context.machine.takes_cookies || !has_cookie(backend))
-        && !has_own_servers(backend)
+        && (context.platform.supports_dynamic_cookies || !has_cookie(backend))
+        && !has_raw_servers(backend)
         && !context.has_agent_check
         && !context.has_default_server
 }
@@ -296,12 +296,12 @@ pub(super) fn has_cookie(backend: &Backend) -> bool {
 /// Returns whether health checks can be enabled and disabled at runtime. This requires that only structured servers are
 /// checked, and only structured fields configure the checks. Lines such as `option httpchk` have no effect on unchecked
 /// servers.
-fn is_check_apart(backend: &Backend, context: Context<'_>) -> bool {
-    !has_own_servers(backend) && !context.has_agent_check && !context.has_default_server
+fn can_toggle_checks(backend: &Backend, context: BackendContext<'_>) -> bool {
+    !has_raw_servers(backend) && !context.has_agent_check && !context.has_default_server
 }
 
 /// Returns whether a raw line defines, configures or selects servers.
-fn has_own_servers(backend: &Backend) -> bool {
+fn has_raw_servers(backend: &Backend) -> bool {
     let server_keywords = ["server", "server-template", "default-server", "use-server"];
     let mut lines = backend.raw.iter().flat_map(|text| text.lines());
     lines.any(|line| {
@@ -317,7 +317,7 @@ pub fn algorithm(balance: &str) -> &str {
 
 /// Returns whether the algorithm supports weight changes at runtime. The other algorithms are static unless hashing is
 /// consistent (Configuration Manual, section 4.2, `balance`), and need a reload.
-fn has_changeable_weights(backend: &Backend) -> bool {
+fn has_dynamic_weights(backend: &Backend) -> bool {
     let algorithm = algorithm(&backend.balance);
     let is_overridden = backend
         .raw
@@ -327,12 +327,12 @@ fn has_changeable_weights(backend: &Backend) -> bool {
     (is_dynamic || backend.is_consistent()) && !is_overridden
 }
 
-fn cookie(lines: &mut Lines, path: &str, cookie: &Cookie) {
-    expect_name(lines, &format!("{path}.name"), &cookie.name);
+fn write_cookie(lines: &mut Lines, path: &str, cookie: &Cookie) {
+    validate_name(lines, &format!("{path}.name"), &cookie.name);
     lines
         .line(path, "cookie")
         .word(&cookie.name)
-        .fixed("insert indirect nocache")
+        .literal("insert indirect nocache")
         .flag("httponly", cookie.httponly)
         .flag("secure", cookie.secure)
         .option("maxidle", cookie.maxidle)
@@ -342,16 +342,16 @@ fn cookie(lines: &mut Lines, path: &str, cookie: &Cookie) {
 
 /// Returns the digest of a health check. Earlier releases had no `user` and `tls` fields, so these are omitted when
 /// unset to keep stored digests valid.
-fn digest(check: &HealthCheck) -> Digest {
+fn health_check_digest(check: &HealthCheck) -> Digest {
     let text = format!("{check:?}").replace(", user: None", "");
     let text = text.replace(", tls: None", "");
     Digest::of(text.as_bytes())
 }
 
-fn health_check(lines: &mut Lines, path: &str, check: &HealthCheck, can_toggle: bool) {
+fn write_health_check(lines: &mut Lines, path: &str, check: &HealthCheck, can_toggle: bool) {
     let end = |line: Line<'_>| {
         if can_toggle {
-            line.end_apart();
+            line.end_outside_signature();
         } else {
             line.end();
         }
@@ -363,10 +363,10 @@ fn health_check(lines: &mut Lines, path: &str, check: &HealthCheck, can_toggle: 
             let line = lines
                 .line(path, "http-check send meth")
                 .word(check.method.as_deref().unwrap_or("GET"))
-                .fixed("uri")
+                .literal("uri")
                 .word(check.path.as_deref().unwrap_or("/"));
             let line = match &check.host {
-                Some(host) => line.fixed("ver HTTP/1.1 hdr Host").format_word(host),
+                Some(host) => line.literal("ver HTTP/1.1 hdr Host").format_word(host),
                 None => line,
             };
             end(line);

@@ -1,7 +1,7 @@
 //! Host and path conditions for routes, redirects and other rules.
 //!
 //! Each is a single string comparison: the host against a normalised copy in a transaction variable, and the path with
-//! a slash appended. The route maps ([`super::routes`]) use the same keys with the same meaning.
+//! a slash appended. The route maps ([`super::write_routes`]) use the same keys with the same meaning.
 
 use std::net::Ipv6Addr;
 
@@ -27,18 +27,18 @@ impl<'a> Condition<'a> {
             let message = format!(
                 "{host:?} is not a valid host: use a name such as www.example.com or *.example.com"
             );
-            lines.fault(&format!("{path}.host"), message);
+            lines.report_error(&format!("{path}.host"), message);
         }
         if let Some(prefix) = path_prefix.filter(|prefix| !is_path(prefix)) {
             let message =
                 format!("{prefix:?} is not a valid path: it must start with / and contain no space, ? or #");
-            lines.fault(&format!("{path}.path_prefix"), message);
+            lines.report_error(&format!("{path}.path_prefix"), message);
         }
-        Self::known(host, path_prefix)
+        Self::unchecked(host, path_prefix)
     }
 
     /// Creates a condition from values that were already validated.
-    pub(super) fn known(host: Option<&'a str>, path_prefix: Option<&'a str>) -> Self {
+    pub(super) fn unchecked(host: Option<&'a str>, path_prefix: Option<&'a str>) -> Self {
         Self {
             host,
             path_prefix,
@@ -47,11 +47,11 @@ impl<'a> Condition<'a> {
     }
 
     /// Restricts the condition to requests for exactly `exact_path`.
-    pub(super) fn at(self, lines: &mut Lines, path: &str, exact_path: Option<&'a str>) -> Self {
+    pub(super) fn with_exact_path(self, lines: &mut Lines, path: &str, exact_path: Option<&'a str>) -> Self {
         if let Some(exact_path) = exact_path.filter(|exact_path| !is_path(exact_path)) {
             let message =
                 format!("{exact_path:?} is not a valid path: it must start with / and contain no space, ? or #");
-            lines.fault(&format!("{path}.path"), message);
+            lines.report_error(&format!("{path}.path"), message);
         }
         Self {
             path: exact_path,
@@ -60,32 +60,32 @@ impl<'a> Condition<'a> {
     }
 
     /// Returns whether the condition matches every request.
-    pub(super) fn is_always(&self) -> bool {
+    pub(super) fn matches_all(&self) -> bool {
         self.host.is_none() && self.path_prefix.is_none() && self.path.is_none()
     }
 
     /// Appends the condition to a line that already has its `if`.
     pub(super) fn append<'l>(&self, line: Line<'l>) -> Line<'l> {
-        let line = match self.host.map(normal_host) {
+        let line = match self.host.map(normalize_host) {
             Some(HostPattern::Exact(name)) => line
-                .fixed("{ var(txn.hafleet_host) -m str --")
+                .literal("{ var(txn.hafleet_host) -m str --")
                 .word(name)
-                .fixed("}"),
-            Some(HostPattern::Below(suffix)) => line
-                .fixed("{ var(txn.hafleet_host) -m end --")
+                .literal("}"),
+            Some(HostPattern::Suffix(suffix)) => line
+                .literal("{ var(txn.hafleet_host) -m end --")
                 .word(suffix)
-                .fixed("}"),
+                .literal("}"),
             None => line,
         };
         let line = match self.path {
-            Some(path) => line.fixed("{ path -m str --").word(path).fixed("}"),
+            Some(path) => line.literal("{ path -m str --").word(path).literal("}"),
             None => line,
         };
-        match self.path_prefix.map(normal_prefix) {
+        match self.path_prefix.map(normalize_prefix) {
             Some(prefix) => line
-                .fixed("{ path,concat(/) -m beg --")
+                .literal("{ path,concat(/) -m beg --")
                 .word(prefix)
-                .fixed("}"),
+                .literal("}"),
             None => line,
         }
     }
@@ -97,18 +97,18 @@ pub(super) fn except_paths<'l>(line: Line<'l>, paths: &[String]) -> Line<'l> {
     if paths.is_empty() {
         return line;
     }
-    let line = line.fixed("!{ path,concat(/) -m beg --");
-    let prefixes = paths.iter().map(|path| normal_prefix(path));
-    prefixes.fold(line, Line::word).fixed("}")
+    let line = line.literal("!{ path,concat(/) -m beg --");
+    let prefixes = paths.iter().map(|path| normalize_prefix(path));
+    prefixes.fold(line, Line::word).literal("}")
 }
 
 /// Appends a condition that the host is none of `hosts`. The line must already have its `if`.
 pub(super) fn except_hosts<'l>(line: Line<'l>, hosts: &[String]) -> Line<'l> {
     let (mut exact, mut suffixes) = (Vec::new(), Vec::new());
     for host in hosts {
-        match normal_host(host) {
+        match normalize_host(host) {
             HostPattern::Exact(name) => exact.push(name),
-            HostPattern::Below(suffix) => suffixes.push(suffix),
+            HostPattern::Suffix(suffix) => suffixes.push(suffix),
         }
     }
     let matchers = [
@@ -117,28 +117,28 @@ pub(super) fn except_hosts<'l>(line: Line<'l>, hosts: &[String]) -> Line<'l> {
     ];
     let used = matchers.into_iter().filter(|(_, names)| !names.is_empty());
     used.fold(line, |line, (matcher, names)| {
-        let line = line.fixed(matcher);
-        names.into_iter().fold(line, Line::pattern).fixed("}")
+        let line = line.literal(matcher);
+        names.into_iter().fold(line, Line::pattern).literal("}")
     })
 }
 
 /// The sample expression for the request's host, in lower case and without port or trailing dot.
-const HOST: &str = "req.hdr(host),lower,regsub(:[0-9]*$,),rtrim(.)";
+const HOST_SAMPLE: &str = "req.hdr(host),lower,regsub(:[0-9]*$,),rtrim(.)";
 
 /// Writes a rule that stores the request's host in a transaction variable, for redirects and other rules.
-pub(super) fn remember_host(lines: &mut Lines, path: &str) {
+pub(super) fn write_host_variable(lines: &mut Lines, path: &str) {
     lines
         .line(path, "http-request set-var(txn.hafleet_host)")
-        .word(HOST)
+        .word(HOST_SAMPLE)
         .end();
 }
 
 /// Appends a condition that stores the host, and matches if the request has one. Routes need the value after all
 /// `http-request` rules have run: a rule may rewrite the host, and `allow` skips the remaining rules.
-pub(super) fn remember_host_for_routes(line: Line<'_>) -> Line<'_> {
-    line.fixed("{")
-        .word(format!("{HOST},set-var(txn.hafleet_host)"))
-        .fixed("-m found }")
+pub(super) fn append_host_capture(line: Line<'_>) -> Line<'_> {
+    line.literal("{")
+        .word(format!("{HOST_SAMPLE},set-var(txn.hafleet_host)"))
+        .literal("-m found }")
 }
 
 /// A normalised host: in lower case, without trailing dot, and with IPv6 addresses in brackets as in requests.
@@ -146,10 +146,10 @@ pub(super) fn remember_host_for_routes(line: Line<'_>) -> Line<'_> {
 pub(super) enum HostPattern {
     Exact(String),
     /// A wildcard that matches all names with this suffix, which starts with a dot.
-    Below(String),
+    Suffix(String),
 }
 
-pub(super) fn normal_host(host: &str) -> HostPattern {
+pub(super) fn normalize_host(host: &str) -> HostPattern {
     let host = host.to_ascii_lowercase();
     let host = host.trim_end_matches('.');
     let bare = host.trim_start_matches('[').trim_end_matches(']');
@@ -157,14 +157,14 @@ pub(super) fn normal_host(host: &str) -> HostPattern {
         return HostPattern::Exact(format!("[{address}]"));
     }
     match host.strip_prefix('*') {
-        Some(suffix) => HostPattern::Below(suffix.to_owned()),
+        Some(suffix) => HostPattern::Suffix(suffix.to_owned()),
         None => HostPattern::Exact(host.to_owned()),
     }
 }
 
 /// Returns `prefix` with exactly one trailing slash. A slash is appended to the path too, so `/api/` matches `/api` and
 /// `/api/x` but not `/apix`.
-pub(super) fn normal_prefix(prefix: &str) -> String {
+pub(super) fn normalize_prefix(prefix: &str) -> String {
     format!("{}/", prefix.trim_end_matches('/'))
 }
 

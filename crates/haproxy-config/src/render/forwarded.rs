@@ -5,10 +5,10 @@ use std::collections::BTreeSet;
 use hafleet_model::spec::{Forwarded, Frontend};
 
 use super::lines::Lines;
-use super::lists::{Lists, Side};
+use super::lists::{FrontendMaps, ListMembership};
 
 /// One rule per hop, so that up to four trusted proxies can be chained.
-const HOPS: [&str; 4] = [
+const HOP_RULES: [&str; 4] = [
     "http-request set-src hdr_ip(x-forwarded-for,-1) if",
     "http-request set-src hdr_ip(x-forwarded-for,-2) if",
     "http-request set-src hdr_ip(x-forwarded-for,-3) if",
@@ -17,49 +17,49 @@ const HOPS: [&str; 4] = [
 
 /// How a frontend determines whether a client used TLS.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum Scheme {
+pub(super) enum SchemeSource {
     /// From the frontend's own connection.
-    Seen,
+    Connection,
     /// From a trusted proxy's `X-Forwarded-Proto`, falling back to the connection.
-    Told,
+    TrustedProxy,
 }
 
-impl Scheme {
-    pub(super) fn of(frontend: &Frontend) -> Self {
+impl SchemeSource {
+    pub(super) fn for_frontend(frontend: &Frontend) -> Self {
         match &frontend.forwarded {
-            Some(forwarded) if !forwarded.trusted.is_empty() => Self::Told,
-            _ => Self::Seen,
+            Some(forwarded) if !forwarded.trusted.is_empty() => Self::TrustedProxy,
+            _ => Self::Connection,
         }
     }
 
     /// Returns the condition that matches TLS clients.
-    pub(super) fn is_tls(self) -> &'static str {
+    pub(super) fn tls_condition(self) -> &'static str {
         match self {
-            Self::Seen => "{ ssl_fc }",
-            Self::Told => "{ var(txn.hafleet_scheme) -m str https }",
+            Self::Connection => "{ ssl_fc }",
+            Self::TrustedProxy => "{ var(txn.hafleet_scheme) -m str https }",
         }
     }
 
     /// Returns the condition that matches plaintext clients.
-    pub(super) fn is_clear(self) -> &'static str {
+    pub(super) fn plaintext_condition(self) -> &'static str {
         match self {
-            Self::Seen => "!{ ssl_fc }",
-            Self::Told => "!{ var(txn.hafleet_scheme) -m str https }",
+            Self::Connection => "!{ ssl_fc }",
+            Self::TrustedProxy => "!{ var(txn.hafleet_scheme) -m str https }",
         }
     }
 }
 
 /// Writes the `X-Forwarded-*` and `X-Real-IP` rules. In later rules, `src` is the original client's address.
-pub(super) fn forwarded(
+pub(super) fn write_forwarded_headers(
     lines: &mut Lines,
     path: &str,
     forwarded: &Forwarded,
-    lists: &mut Lists<'_>,
+    lists: &mut FrontendMaps<'_>,
 ) {
     let path = format!("{path}.forwarded");
     let has_trusted_proxies = !forwarded.trusted.is_empty();
     if has_trusted_proxies {
-        trust(lines, &path, forwarded, lists);
+        write_trusted_proxy_rules(lines, &path, forwarded, lists);
     }
     let origin_rules: &[&'static str] = match has_trusted_proxies {
         false => &[
@@ -89,8 +89,8 @@ pub(super) fn forwarded(
 
 /// Writes the rules that take the scheme and the client address from trusted proxies. The client is the last address in
 /// `X-Forwarded-For` that is not a trusted proxy.
-fn trust(lines: &mut Lines, path: &str, forwarded: &Forwarded, lists: &mut Lists<'_>) {
-    let trusted = lists.keep("trusted", &forwarded.trusted);
+fn write_trusted_proxy_rules(lines: &mut Lines, path: &str, forwarded: &Forwarded, lists: &mut FrontendMaps<'_>) {
+    let trusted = lists.add_networks("trusted", &forwarded.trusted);
     for line in [
         "http-request set-var(txn.hafleet_scheme) str(http) if !{ ssl_fc }",
         "http-request set-var(txn.hafleet_scheme) str(https) if { ssl_fc }",
@@ -101,20 +101,20 @@ fn trust(lines: &mut Lines, path: &str, forwarded: &Forwarded, lists: &mut Lists
         path,
         "http-request set-var(txn.hafleet_outer) bool(true) if",
     );
-    trusted.ask(line, Side::In).end();
+    trusted.append_condition(line, ListMembership::In).end();
     lines
         .line(
             path,
             "http-request set-var(txn.hafleet_scheme) req.hdr(x-forwarded-proto),lower if { var(txn.hafleet_outer) -m found } { req.hdr(x-forwarded-proto) -i -m str http https }",
         )
         .end();
-    for hop in HOPS {
-        trusted.ask(lines.line(path, hop), Side::In).end();
+    for hop in HOP_RULES {
+        trusted.append_condition(lines.line(path, hop), ListMembership::In).end();
     }
 }
 
 /// Writes the headers that carry the subject of the client certificate.
-pub(super) fn client_headers(lines: &mut Lines, path: &str, frontend: &Frontend) {
+pub(super) fn write_client_cert_headers(lines: &mut Lines, path: &str, frontend: &Frontend) {
     let binds = frontend.binds.iter().enumerate();
     let headers = binds.filter_map(|(index, bind)| {
         let name = bind.tls.as_ref()?.client_header.as_deref()?;
@@ -123,7 +123,7 @@ pub(super) fn client_headers(lines: &mut Lines, path: &str, frontend: &Frontend)
     let mut written = BTreeSet::new();
     for (index, name) in headers.filter(|(_, name)| written.insert(name.to_ascii_lowercase())) {
         let origin = format!("{path}.binds[{index}].tls.client_header");
-        super::expect_name(lines, &origin, name);
+        super::validate_name(lines, &origin, name);
         lines
             .line(&origin, "http-request del-header")
             .word(name)
@@ -131,7 +131,7 @@ pub(super) fn client_headers(lines: &mut Lines, path: &str, frontend: &Frontend)
         lines
             .line(&origin, "http-request set-header")
             .word(name)
-            .fixed("%[ssl_c_s_dn(,0,rfc2253)] if { ssl_c_used }")
+            .literal("%[ssl_c_s_dn(,0,rfc2253)] if { ssl_c_used }")
             .end();
     }
 }

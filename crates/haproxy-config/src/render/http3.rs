@@ -4,22 +4,22 @@ use std::net::IpAddr;
 
 use hafleet_model::spec::{Bind, BindAddress, Frontend, Spec};
 
-use super::Families;
-use super::frontend::{Certificates, Place, of_clients};
+use super::AddressFamilies;
+use super::frontend::{BindCertificates, FrontendContext, append_client_auth};
 use super::lines::Lines;
 
 /// The `Alt-Svc` lifetime. After HTTP/3 is disabled, clients try it for up to this long before falling back to TCP.
-const REMEMBERED_S: u32 = 3600;
+const ALT_SVC_MAX_AGE_SECONDS: u32 = 3600;
 /// Binding a lower port requires root or `CAP_NET_BIND_SERVICE`.
-const UNPRIVILEGED: u16 = 1024;
+const FIRST_UNPRIVILEGED_PORT: u16 = 1024;
 
 /// Writes the QUIC `bind` line for `bind`, whose spec path is `path`.
-pub(super) fn bind(
+pub(super) fn write_bind(
     lines: &mut Lines,
     path: &str,
     bind: &Bind,
-    context: Place<'_>,
-    certificates: &Certificates,
+    context: FrontendContext<'_>,
+    certificates: &BindCertificates,
 ) {
     let port = bind.port;
     let address = match bind.address {
@@ -29,24 +29,24 @@ pub(super) fn bind(
     };
     let line = lines.line(&format!("{path}.http3"), "bind");
     let line = match (address, context.families) {
-        (None, Families::Both) => {
+        (None, AddressFamilies::Both) => {
             let both = format!("quic4@0.0.0.0:{port},quic6@[::]:{port}");
-            line.word(both).fixed("v6only")
+            line.word(both).literal("v6only")
         }
-        (None, Families::Ipv4) => line.word(format!("quic4@0.0.0.0:{port}")),
+        (None, AddressFamilies::Ipv4) => line.word(format!("quic4@0.0.0.0:{port}")),
         (Some(IpAddr::V4(v4)), _) => line.word(format!("quic4@{v4}:{port}")),
         (Some(IpAddr::V6(v6)), _) => line
             .word(format!("quic6@[{v6}]:{port}"))
             .flag("v6only", v6.is_unspecified()),
     };
     if let Some(tls) = &bind.tls {
-        let line = certificates.name(line.fixed("ssl")).fixed("alpn h3");
-        of_clients(line, tls, context).end();
+        let line = certificates.append_to(line.literal("ssl")).literal("alpn h3");
+        append_client_auth(line, tls, context).end();
     }
 }
 
 /// Writes the `Alt-Svc` header (RFC 7838) that advertises HTTP/3 to clients, which first connect over TCP.
-pub(super) fn tell(lines: &mut Lines, path: &str, frontend: &Frontend) {
+pub(super) fn write_alt_svc(lines: &mut Lines, path: &str, frontend: &Frontend) {
     for (index, bind) in frontend.binds.iter().enumerate() {
         if bind.http3 {
             let port = bind.port;
@@ -55,11 +55,11 @@ pub(super) fn tell(lines: &mut Lines, path: &str, frontend: &Frontend) {
                     &format!("{path}.binds[{index}].http3"),
                     "http-after-response",
                 )
-                .fixed("set-header alt-svc")
-                .word(format!("h3=\":{port}\"; ma={REMEMBERED_S}"))
-                .fixed("if { ssl_fc } { dst_port")
+                .literal("set-header alt-svc")
+                .word(format!("h3=\":{port}\"; ma={ALT_SVC_MAX_AGE_SECONDS}"))
+                .literal("if { ssl_fc } { dst_port")
                 .word(port)
-                .fixed("}")
+                .literal("}")
                 .end();
         }
     }
@@ -67,7 +67,7 @@ pub(super) fn tell(lines: &mut Lines, path: &str, frontend: &Frontend) {
 
 /// Returns whether HAProxy must keep `CAP_NET_BIND_SERVICE` after dropping root. Each QUIC connection binds its own
 /// socket, without which it would not survive a reload (Configuration Manual, section 3.1, `setcap`).
-pub(super) fn needs_right(spec: &Spec) -> bool {
+pub(super) fn needs_bind_capability(spec: &Spec) -> bool {
     let mut binds = spec.frontends.iter().flat_map(|frontend| &frontend.binds);
-    binds.any(|bind| bind.http3 && bind.port < UNPRIVILEGED)
+    binds.any(|bind| bind.http3 && bind.port < FIRST_UNPRIVILEGED_PORT)
 }

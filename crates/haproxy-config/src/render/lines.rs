@@ -6,25 +6,25 @@
 use std::fmt::{self, Display, Write as _};
 use std::sync::Arc;
 
-use hafleet_model::spec::Finding;
+use hafleet_model::spec::Diagnostic;
 
-use super::given::{self, Names, Purpose};
-use super::prelude::MAPS;
-use crate::patterns::Usage;
-use crate::text::{format_literal, quote_word, split};
+use super::spec_files::{self, FileRegistry, FilePurpose};
+use super::prelude::MAPS_DIR_VAR;
+use crate::patterns::PatternUsage;
+use crate::text::{escape_log_format, quote_word, split};
 
 /// HAProxy's limit on the words in a line (`MAX_LINE_ARGS`).
-const MOST_WORDS: usize = 64;
+const MAX_WORDS: usize = 64;
 
 /// A configuration under construction. [`BuiltConfig`] describes the fields.
 #[derive(Debug, Default)]
 pub(super) struct Lines {
     text: String,
-    shape: String,
-    frame: String,
+    signature_text: String,
+    text_without_servers: String,
     origins: Vec<Origin>,
-    findings: Vec<Finding>,
-    names: Names,
+    diagnostics: Vec<Diagnostic>,
+    file_registry: FileRegistry,
 }
 
 /// The part of the spec that a line came from.
@@ -59,15 +59,15 @@ impl Display for Origin {
 pub(super) struct ServerLine {
     text: Box<str>,
     /// The byte offset at which an `id` option can be inserted.
-    id_at: Option<usize>,
+    id_offset: Option<usize>,
     /// The line's contribution to the reload signature, or `None` if the Runtime API can add and remove the server.
-    shape: Option<Box<str>>,
+    signature_text: Option<Box<str>>,
 }
 
 /// A position in a configuration under construction.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct Mark {
-    at: usize,
+    offset: usize,
     line: usize,
 }
 
@@ -86,23 +86,23 @@ impl Excerpt {
 
 /// The result of [`Lines::finish`].
 #[derive(Debug)]
-pub(super) struct Built {
+pub(super) struct BuiltConfig {
     pub(super) text: String,
     /// The input of the reload signature: `text` with a placeholder for each value that the Runtime API can change.
-    pub(super) shape: String,
+    pub(super) signature_text: String,
     /// `text` without the lines of the spec's structured servers.
-    pub(super) frame: String,
+    pub(super) text_without_servers: String,
     /// The origin of each line of `text`.
     pub(super) origins: Vec<Origin>,
     /// The spec's files, and how the configuration uses them.
-    pub(super) names: Names,
+    pub(super) file_registry: FileRegistry,
 }
 
 impl Lines {
     /// Creates an empty configuration that resolves file names through `file_registry`.
-    pub(super) fn naming(file_registry: Names) -> Self {
+    pub(super) fn with_files(file_registry: FileRegistry) -> Self {
         Self {
-            names: file_registry,
+            file_registry,
             ..Self::default()
         }
     }
@@ -112,23 +112,23 @@ impl Lines {
         if !self.text.is_empty() {
             self.push("", Some(""), origin.to_owned());
         }
-        Line::new(self, origin, "").fixed(keyword)
+        Line::new(self, origin, "").literal(keyword)
     }
 
     /// Starts an indented line inside a section.
     pub(super) fn line(&mut self, origin: &str, keyword: &'static str) -> Line<'_> {
-        Line::new(self, origin, "    ").fixed(keyword)
+        Line::new(self, origin, "    ").literal(keyword)
     }
 
     /// Writes the lines of a `raw` field unchanged, except that names of spec files become paths.
     pub(super) fn verbatim(&mut self, origin: &str, indent: &str, text: &str) {
         if text.contains('\0') {
-            self.fault(
+            self.report_error(
                 origin,
                 "contains a NUL character, which HAProxy cannot parse",
             );
         }
-        for line in self.names.resolve(text).lines() {
+        for line in self.file_registry.resolve(text).lines() {
             let line = format!("{indent}{line}");
             self.push(&line, Some(&line), origin.to_owned());
         }
@@ -137,7 +137,7 @@ impl Lines {
     /// Returns the position of the next line.
     pub(super) fn mark(&self) -> Mark {
         Mark {
-            at: self.text.len(),
+            offset: self.text.len(),
             line: self.origins.len(),
         }
     }
@@ -145,18 +145,18 @@ impl Lines {
     /// Returns the lines that were written since `mark`.
     pub(super) fn since(&self, mark: Mark) -> Excerpt {
         Excerpt {
-            text: self.text.get(mark.at..).unwrap_or_default().to_owned(),
+            text: self.text.get(mark.offset..).unwrap_or_default().to_owned(),
             origins: self.origins.get(mark.line..).unwrap_or_default().to_vec(),
         }
     }
 
     /// Writes a section that repeats `lines` from elsewhere. It is not part of the reload signature.
-    pub(super) fn aside(&mut self, header: &str, lines: [&Excerpt; 2]) {
+    pub(super) fn repeat_as_section(&mut self, header: &str, lines: [&Excerpt; 2]) {
         self.push("", None, String::new());
         self.push(header, None, String::new());
         for Excerpt { text, origins } in lines {
             self.text.push_str(text);
-            self.frame.push_str(text);
+            self.text_without_servers.push_str(text);
             self.origins.extend(origins.iter().cloned());
         }
     }
@@ -164,7 +164,7 @@ impl Lines {
     /// Writes a server's line. `id` is the ID that HAProxy would assign anyway, so writing it does not change
     /// behaviour.
     pub(super) fn server(&mut self, origin: Origin, line: &ServerLine, id: Option<usize>) {
-        match line.id_at.zip(id) {
+        match line.id_offset.zip(id) {
             Some((offset, id)) => {
                 let (before, after) = line.text.split_at(offset);
                 self.text.push_str(before);
@@ -178,39 +178,39 @@ impl Lines {
 
     /// Adds a server to the reload signature. Callers add servers in name order, so that the order in the text does not
     /// affect the signature.
-    pub(super) fn server_shape(&mut self, line: &ServerLine) {
-        if let Some(signature_text) = &line.shape {
-            push_line(&mut self.shape, signature_text);
+    pub(super) fn add_server_to_signature(&mut self, line: &ServerLine) {
+        if let Some(signature_text) = &line.signature_text {
+            push_line(&mut self.signature_text, signature_text);
         }
     }
 
     /// Reports that the value at `path` cannot be rendered.
-    pub(super) fn fault(&mut self, path: &str, message: impl Into<String>) {
-        self.findings.push(Finding::new(path, message));
+    pub(super) fn report_error(&mut self, path: &str, message: impl Into<String>) {
+        self.diagnostics.push(Diagnostic::new(path, message));
     }
 
     /// Returns the finished configuration.
     ///
     /// # Errors
     /// Returns a diagnostic for each value that could not be rendered.
-    pub(super) fn finish(self) -> Result<Built, Vec<Finding>> {
-        if !self.findings.is_empty() {
-            return Err(self.findings);
+    pub(super) fn finish(self) -> Result<BuiltConfig, Vec<Diagnostic>> {
+        if !self.diagnostics.is_empty() {
+            return Err(self.diagnostics);
         }
-        Ok(Built {
+        Ok(BuiltConfig {
             text: self.text,
-            shape: self.shape,
-            frame: self.frame,
+            signature_text: self.signature_text,
+            text_without_servers: self.text_without_servers,
             origins: self.origins,
-            names: self.names,
+            file_registry: self.file_registry,
         })
     }
 
     fn push(&mut self, text: &str, signature_text: Option<&str>, origin: String) {
         push_line(&mut self.text, text);
-        push_line(&mut self.frame, text);
+        push_line(&mut self.text_without_servers, text);
         if let Some(signature_text) = signature_text {
-            push_line(&mut self.shape, signature_text);
+            push_line(&mut self.signature_text, signature_text);
         }
         self.origins.push(Origin::Path(origin));
     }
@@ -227,9 +227,9 @@ pub(super) struct Line<'a> {
     lines: &'a mut Lines,
     origin: String,
     text: String,
-    shape: String,
-    is_apart: bool,
-    id_at: Option<usize>,
+    signature_text: String,
+    is_outside_signature: bool,
+    id_offset: Option<usize>,
 }
 
 impl<'a> Line<'a> {
@@ -238,14 +238,14 @@ impl<'a> Line<'a> {
             lines,
             origin: origin.to_owned(),
             text: indent.to_owned(),
-            shape: indent.to_owned(),
-            is_apart: false,
-            id_at: None,
+            signature_text: indent.to_owned(),
+            is_outside_signature: false,
+            id_offset: None,
         }
     }
 
     fn append(&mut self, text: &str, signature_text: &str) {
-        let signature_text = (!self.is_apart).then_some((&mut self.shape, signature_text));
+        let signature_text = (!self.is_outside_signature).then_some((&mut self.signature_text, signature_text));
         for (line, word) in [(&mut self.text, text)].into_iter().chain(signature_text) {
             if !line.trim_start().is_empty() {
                 line.push(' ');
@@ -259,13 +259,13 @@ impl<'a> Line<'a> {
             let message = format!(
                 "{value:?} contains a control character, which is not allowed in an HAProxy configuration"
             );
-            self.lines.fault(&self.origin, message);
+            self.lines.report_error(&self.origin, message);
             "''".to_owned()
         })
     }
 
     /// Appends HAProxy syntax without quoting it.
-    pub(super) fn fixed(mut self, words: &'static str) -> Self {
+    pub(super) fn literal(mut self, words: &'static str) -> Self {
         self.append(words, words);
         self
     }
@@ -283,66 +283,66 @@ impl<'a> Line<'a> {
         let value = value.to_string();
         if value == "}" {
             let message = "HAProxy cannot match a lone closing brace";
-            self.lines.fault(&self.origin, message);
+            self.lines.report_error(&self.origin, message);
         }
         self.word(value)
     }
 
     /// Appends a value where HAProxy expects a log-format string, escaped so that it is taken literally.
     pub(super) fn format_word(self, value: &str) -> Self {
-        self.word(format_literal(value))
+        self.word(escape_log_format(value))
     }
 
     /// Appends a value that the Runtime API can change. The reload signature gets a placeholder.
-    pub(super) fn changeable(mut self, value: impl Display) -> Self {
+    pub(super) fn runtime_value(mut self, value: impl Display) -> Self {
         let word = self.quoted(&value.to_string());
         self.append(&word, "_");
         self
     }
 
     /// Reports an error at `path` unless `name` is safe to use inside an expression.
-    pub(super) fn expect_name(self, path: &str, name: &str) -> Self {
-        super::expect_name(self.lines, path, name);
+    pub(super) fn validate_name(self, path: &str, name: &str) -> Self {
+        super::validate_name(self.lines, path, name);
         self
     }
 
     /// Marks the position at which an `id` option can be inserted.
-    pub(super) fn id(mut self) -> Self {
-        self.id_at = Some(self.text.len());
+    pub(super) fn id_slot(mut self) -> Self {
+        self.id_offset = Some(self.text.len());
         self
     }
 
     /// Appends an expression that reads the generated map `file`, which must be a valid name.
     pub(super) fn map_lookup(self, before: &'static str, file: &str, after: &'static str) -> Self {
-        self.naming(&[file], &format!("{before}'${{{MAPS}}}/{file}'{after}"))
+        self.expression(&[file], &format!("{before}'${{{MAPS_DIR_VAR}}}/{file}'{after}"))
     }
 
     /// Appends an expression that looks up the integer for `key` in the generated map `file`. Both must be valid names.
     pub(super) fn number_lookup(self, key: &str, file: &str, after: &'static str) -> Self {
-        let lookup = format!("str({key}),map_str_int('${{{MAPS}}}/{file}'){after}");
-        self.naming(&[key, file], &lookup)
+        let lookup = format!("str({key}),map_str_int('${{{MAPS_DIR_VAR}}}/{file}'){after}");
+        self.expression(&[key, file], &lookup)
     }
 
     /// Appends the path of the auxiliary file `file`, which must be a valid name.
-    pub(super) fn file_beside(self, file: &str) -> Self {
-        self.naming(&[file], &format!("${{{MAPS}}}/{file}"))
+    pub(super) fn aux_file(self, file: &str) -> Self {
+        self.expression(&[file], &format!("${{{MAPS_DIR_VAR}}}/{file}"))
     }
 
     /// Appends the path of an auxiliary file whose entries the Runtime API can change. Only `fixed_entry` is part of
     /// the reload signature.
-    pub(super) fn changeable_file_beside(self, file: &str, fixed_entry: &str) -> Self {
-        let length = self.shape.len();
-        let mut line = self.file_beside(file);
-        line.shape.truncate(length);
-        let _ = write!(line.shape, " {fixed_entry} _");
+    pub(super) fn runtime_aux_file(self, file: &str, fixed_entry: &str) -> Self {
+        let length = self.signature_text.len();
+        let mut line = self.aux_file(file);
+        line.signature_text.truncate(length);
+        let _ = write!(line.signature_text, " {fixed_entry} _");
         line
     }
 
     /// Appends `expression` in double quotes, after validating the `names` that were interpolated into it.
-    fn naming(mut self, names: &[&str], expression: &str) -> Self {
+    fn expression(mut self, names: &[&str], expression: &str) -> Self {
         if let Some(invalid) = names.iter().find(|name| !super::is_name(name)) {
             let message = format!("{invalid:?} is not a valid name for a generated file or a map key");
-            self.lines.fault(&self.origin, message);
+            self.lines.report_error(&self.origin, message);
             return self;
         }
         let word = format!("\"{expression}\"");
@@ -351,19 +351,19 @@ impl<'a> Line<'a> {
     }
 
     /// Appends the path of the spec file `name`, or `fallback` if the spec has no such file.
-    pub(super) fn file(mut self, name: &str, purpose: Purpose, fallback: impl Display) -> Self {
-        if !self.lines.names.note(name, purpose) {
+    pub(super) fn file(mut self, name: &str, purpose: FilePurpose, fallback: impl Display) -> Self {
+        if !self.lines.file_registry.register(name, purpose) {
             return self.word(fallback);
         }
-        let word = format!("\"{}\"", given::path_of(name));
+        let word = format!("\"{}\"", spec_files::spec_file_path(name));
         self.append(&word, &word);
         self
     }
 
     /// Appends the pattern file `name` inside the braces of an anonymous ACL.
-    pub(super) fn patterns(self, name: &str) -> Self {
-        let purpose = Purpose::Patterns(Usage::behind(&self.text));
-        match self.lines.names.note(name, purpose) {
+    pub(super) fn pattern_file(self, name: &str) -> Self {
+        let purpose = FilePurpose::Patterns(PatternUsage::from_line_prefix(&self.text));
+        match self.lines.file_registry.register(name, purpose) {
             true => self.file(name, purpose, name),
             false => self.pattern(name),
         }
@@ -372,49 +372,49 @@ impl<'a> Line<'a> {
     /// Appends `keyword` and `value`, unless `value` is `None`.
     pub(super) fn option(self, keyword: &'static str, value: Option<impl Display>) -> Self {
         match value {
-            Some(value) => self.fixed(keyword).word(value),
+            Some(value) => self.literal(keyword).word(value),
             None => self,
         }
     }
 
     /// Appends `keyword` if `is_set`.
     pub(super) fn flag(self, keyword: &'static str, is_set: bool) -> Self {
-        if is_set { self.fixed(keyword) } else { self }
+        if is_set { self.literal(keyword) } else { self }
     }
 
     /// Sets whether the following words are left out of the reload signature, because the Runtime API can change them.
-    pub(super) fn apart(mut self, is_outside: bool) -> Self {
-        self.is_apart = is_outside;
+    pub(super) fn outside_signature(mut self, is_outside: bool) -> Self {
+        self.is_outside_signature = is_outside;
         self
     }
 
     /// Writes the line.
     pub(super) fn end(self) {
         // A shorter line cannot exceed the limit, so it is not split.
-        let may_be_long = self.text.len() >= 2 * MOST_WORDS;
-        if may_be_long && split(&self.text).len() > MOST_WORDS {
+        let may_be_long = self.text.len() >= 2 * MAX_WORDS;
+        if may_be_long && split(&self.text).len() > MAX_WORDS {
             let message = format!(
-                "the generated line has more than {MOST_WORDS} words, which is HAProxy's limit: \
+                "the generated line has more than {MAX_WORDS} words, which is HAProxy's limit: \
                  split the rule or use fewer values"
             );
-            self.lines.fault(&self.origin, message);
+            self.lines.report_error(&self.origin, message);
         }
-        self.lines.push(&self.text, Some(&self.shape), self.origin);
+        self.lines.push(&self.text, Some(&self.signature_text), self.origin);
     }
 
     /// Writes the line, but leaves it out of the reload signature. This is for lines that have no effect while the
     /// Runtime API has disabled their feature.
-    pub(super) fn end_apart(self) {
+    pub(super) fn end_outside_signature(self) {
         self.lines.push(&self.text, None, self.origin);
     }
 
     /// Converts the line to a [`ServerLine`] without writing it. `is_dynamic` means that the Runtime API can add and
     /// remove the server.
-    pub(super) fn of_server(self, is_dynamic: bool) -> ServerLine {
+    pub(super) fn into_server_line(self, is_dynamic: bool) -> ServerLine {
         ServerLine {
             text: self.text.into(),
-            id_at: self.id_at,
-            shape: (!is_dynamic).then(|| self.shape.into()),
+            id_offset: self.id_offset,
+            signature_text: (!is_dynamic).then(|| self.signature_text.into()),
         }
     }
 

@@ -5,11 +5,11 @@ use std::net::{IpAddr, SocketAddr};
 
 use serde::{Deserialize, Serialize};
 
-use crate::text::{Bind, Inheritance, place, plain_words, sections};
+use crate::text::{Bind, Inheritance, parse_socket_address, plain_words, sections};
 
 /// Bind options after which the address alone does not describe the socket: it is in another network namespace, on one
 /// interface, or possibly non-local (Configuration Manual, section 5.1).
-const ELSEWHERE: [&str; 3] = ["namespace", "interface", "transparent"];
+const NON_LOCAL_OPTIONS: [&str; 3] = ["namespace", "interface", "transparent"];
 
 /// An address and TCP port that clients can connect to.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
@@ -26,12 +26,12 @@ pub struct Listener {
 
 impl Listener {
     /// Returns whether both have the same address and port, regardless of protocol.
-    pub fn is_same_place(&self, other: &Self) -> bool {
+    pub fn has_same_address(&self, other: &Self) -> bool {
         (self.address, self.port) == (other.address, other.port)
     }
 
     /// Returns whether a socket bound to `address` belongs to this listener.
-    pub fn is_at(&self, address: SocketAddr) -> bool {
+    pub fn is_bound_to(&self, address: SocketAddr) -> bool {
         let matches_ip = match self.address {
             Some(ip) => ip == address.ip(),
             None => address.ip().is_unspecified(),
@@ -60,7 +60,7 @@ impl Listener {
 /// names, port ranges, variables and other network namespaces. So are binds that may be inactive, in a disabled proxy
 /// or a conditional block. Only HAProxy can validate those.
 pub(super) fn in_text(text: &str) -> Vec<Listener> {
-    let mut listeners: Vec<_> = in_proxies(text)
+    let mut listeners: Vec<_> = numbered_listeners(text)
         .into_iter()
         .map(|(_, listener)| listener)
         .collect();
@@ -72,7 +72,7 @@ pub(super) fn in_text(text: &str) -> Vec<Listener> {
 /// Returns the listeners of `text` by 0-based line number.
 pub fn by_line(text: &str) -> BTreeMap<usize, Vec<Listener>> {
     let mut lines: BTreeMap<_, Vec<_>> = BTreeMap::new();
-    for (line, listener) in in_proxies(text) {
+    for (line, listener) in numbered_listeners(text) {
         lines.entry(line).or_default().push(listener);
     }
     lines
@@ -80,17 +80,17 @@ pub fn by_line(text: &str) -> BTreeMap<usize, Vec<Listener>> {
 
 /// The settings of a section that apply to all its binds, regardless of line order.
 #[derive(Debug, Clone, Copy, Default)]
-struct Manner {
+struct SectionSettings {
     is_http: bool,
     is_disabled: bool,
 }
 
 /// Returns the listeners of `text` with their line numbers.
-fn in_proxies(text: &str) -> Vec<(usize, Listener)> {
+fn numbered_listeners(text: &str) -> Vec<(usize, Listener)> {
     let mut listeners = Vec::new();
-    let mut inheritance = Inheritance::<Manner>::default();
+    let mut inheritance = Inheritance::<SectionSettings>::default();
     for section in sections(text) {
-        let mut settings = inheritance.of(&section);
+        let mut settings = inheritance.inherited_by(&section);
         let mut binds = Vec::new();
         let mut if_depth = 0_usize;
         for (index, line) in &section.lines {
@@ -108,7 +108,7 @@ fn in_proxies(text: &str) -> Vec<(usize, Listener)> {
                 _ => {}
             }
         }
-        inheritance.note(&section, &settings);
+        inheritance.record(&section, &settings);
         if ["frontend", "listen"].contains(&section.kind()) && !settings.is_disabled {
             let http = settings.is_http;
             let binds = binds.into_iter();
@@ -120,11 +120,11 @@ fn in_proxies(text: &str) -> Vec<(usize, Listener)> {
 
 /// Returns the listeners of one `bind` line.
 pub fn in_line(line: &str) -> Vec<Listener> {
-    let Some(bind) = Bind::read(line).filter(|bind| !bind.has(&ELSEWHERE)) else {
+    let Some(bind) = Bind::parse(line).filter(|bind| !bind.has_any_option(&NON_LOCAL_OPTIONS)) else {
         return Vec::new();
     };
-    let (tls, is_v6_only) = (bind.has(&["ssl"]), bind.has(&["v6only"]));
-    let endpoints = bind.addresses.into_iter().filter_map(place);
+    let (tls, is_v6_only) = (bind.has_any_option(&["ssl"]), bind.has_any_option(&["v6only"]));
+    let endpoints = bind.addresses.into_iter().filter_map(parse_socket_address);
     let listeners = endpoints.map(|(address, port)| {
         let is_specific = !address.is_unspecified() || (is_v6_only && address.is_ipv6());
         Listener {

@@ -12,7 +12,7 @@ use super::routes::RenderedMap;
 ///
 /// A map is named `FRONTEND.PURPOSE`. The purpose contains no dot, so names are unique across frontends.
 #[derive(Debug)]
-pub(super) struct Lists<'a> {
+pub(super) struct FrontendMaps<'a> {
     frontend: &'a str,
     maps: Vec<RenderedMap>,
     numbers: Vec<(String, String)>,
@@ -20,12 +20,12 @@ pub(super) struct Lists<'a> {
 
 /// Whether a condition matches the clients inside or outside a list.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum Side {
+pub(super) enum ListMembership {
     In,
     Out,
 }
 
-impl<'a> Lists<'a> {
+impl<'a> FrontendMaps<'a> {
     pub(super) fn new(frontend: &'a str) -> Self {
         Self {
             frontend,
@@ -35,7 +35,7 @@ impl<'a> Lists<'a> {
     }
 
     /// Stores `networks` in a new map named after `purpose`.
-    pub(super) fn keep(&mut self, purpose: &str, networks: &[Network]) -> NetworkList {
+    pub(super) fn add_networks(&mut self, purpose: &str, networks: &[Network]) -> NetworkList {
         let networks: BTreeSet<_> = networks.iter().collect();
         let map = RenderedMap {
             name: format!("{}.{purpose}", self.frontend),
@@ -51,7 +51,7 @@ impl<'a> Lists<'a> {
     }
 
     /// Stores `number` under `key`, and appends its lookup to `line`, followed by the converters in `after`.
-    pub(super) fn number<'l>(
+    pub(super) fn append_number<'l>(
         &mut self,
         line: Line<'l>,
         key: &str,
@@ -80,12 +80,12 @@ pub(super) struct NetworkList(String);
 
 impl NetworkList {
     /// Appends a condition on the client's membership to `line`, which must already have its `if`.
-    pub(super) fn ask<'l>(&self, line: Line<'l>, membership: Side) -> Line<'l> {
-        let line = line.fixed(match membership {
-            Side::In => "{",
-            Side::Out => "!{",
+    pub(super) fn append_condition<'l>(&self, line: Line<'l>, membership: ListMembership) -> Line<'l> {
+        let line = line.literal(match membership {
+            ListMembership::In => "{",
+            ListMembership::Out => "!{",
         });
         line.map_lookup("src,map_ip(", &self.0, ")")
-            .fixed("-m found }")
+            .literal("-m found }")
     }
 }

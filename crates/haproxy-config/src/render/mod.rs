@@ -11,21 +11,21 @@ mod access;
 mod acme;
 mod admin;
 mod backend;
-mod beside;
-mod changeable_servers;
+mod aux_files;
+mod text_servers;
 mod condition;
-mod early;
+mod early_rules;
 mod forwarded;
 mod frontend;
-mod given;
+mod spec_files;
 mod headers;
 mod http3;
-mod kinds;
+mod backend_templates;
 mod lines;
 mod listener;
 mod lists;
 mod prelude;
-mod process;
+mod global_defaults;
 mod raw_servers;
 mod redirect;
 mod reload_signature;
@@ -44,39 +44,39 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use hafleet_model::report::NodeContext;
-use hafleet_model::spec::{BindAddress, Finding, Findings, Frontend, Mode};
+use hafleet_model::spec::{BindAddress, Diagnostic, Diagnostics, Frontend, Mode};
 use hafleet_model::{Digest, Spec};
 
-use crate::certificates::Held;
+use crate::certificates::InstalledCertificates;
 use crate::template::TemplateEngine;
 use crate::text::is_name;
 use crate::version::Version;
 
 pub use crate::text::quote_word;
-pub use access::SharedRate;
-pub use acme::ANSWER_TO_ISSUERS;
+pub use access::SharedRateLimit;
+pub use acme::ACME_CHALLENGE_RULES;
 pub use backend::{RenderedBackend, algorithm};
-pub use beside::CertificateList;
-pub use changeable_servers::{
-    ChangeableBackend, ChangeableBackends, ChangeableServer, without_empty_slots,
+pub use aux_files::CertificateList;
+pub use text_servers::{
+    TextBackend, TextBackends, TextServer, without_empty_slots,
 };
-pub use early::{BLOCKS, REFUSAL_OF_BLOCKED};
-pub use given::{GIVEN_DIR, GivenFile};
+pub use early_rules::{BLOCKLIST_MAP, BLOCKLIST_DENY_RULES};
+pub use spec_files::{SPEC_FILES_DIR, RenderedSpecFile};
 pub use hafleet_model::overrides::AdminState;
 pub use listener::{Listener, by_line as listeners_by_line, in_line as listeners_in_line};
-pub use prelude::{MAPS, Prelude, UnspeakablePath};
+pub use prelude::{MAPS_DIR_VAR, Prelude, UnquotablePathError};
 pub use raw_servers::RawServer;
 pub use reload_signature::ReloadSignature;
-pub use rendered::Rendered;
-pub use routes::{RenderedMap, deciding_route};
+pub use rendered::RenderedConfig;
+pub use routes::{RenderedMap, find_matching_route};
 pub use server::RenderedServer;
-pub use server_keys::KnownBy;
+pub use server_keys::ServerHashKey;
 
-pub(crate) use early::is_about_blocks;
+pub(crate) use early_rules::is_blocklist_line;
 
-use beside::Beside;
-use given::Names;
-use kinds::Kinds;
+use aux_files::AuxFiles;
+use spec_files::FileRegistry;
+use backend_templates::BackendTemplates;
 use lines::Lines;
 
 /// Returns the servers that a configuration text defines, in order.
@@ -86,7 +86,7 @@ pub fn servers_in_text(text: &str) -> Vec<RawServer> {
 
 /// The address families that a wildcard bind listens on. They depend on the machine, not on the spec.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
-pub enum Families {
+pub enum AddressFamilies {
     /// IPv4 and IPv6, on separate sockets. A dual-stack socket would report IPv4 clients as `::ffff:192.0.2.1`.
     #[default]
     Both,
@@ -103,48 +103,48 @@ pub enum AutomaticSni {
     Never,
     /// HAProxy 3.3 does so only for servers in the configuration file, and `add server` rejects the keywords that
     /// disable it.
-    InFile,
+    ConfigFileOnly,
     /// HAProxy 3.4 and newer do so for all servers.
     Always,
 }
 
 impl AutomaticSni {
-    fn of(version: Version) -> Self {
+    fn for_version(version: Version) -> Self {
         match (version.major, version.minor).cmp(&(3, 3)) {
             Ordering::Less => Self::Never,
-            Ordering::Equal => Self::InFile,
+            Ordering::Equal => Self::ConfigFileOnly,
             Ordering::Greater => Self::Always,
         }
     }
 }
 
 /// The first version whose `add server` accepts a cookie.
-const WITH_COOKIES: Version = Version::new(3, 0, 0);
+const DYNAMIC_COOKIES_SINCE: Version = Version::new(3, 0, 0);
 /// The first version with reliable `add backend` and `del backend`. 3.4.0 has both commands, but sometimes crashes.
-pub const WITH_BACKENDS: Version = Version::new(3, 4, 4);
+pub const DYNAMIC_BACKENDS_SINCE: Version = Version::new(3, 4, 4);
 
 /// The properties of a machine and its HAProxy that affect rendering.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
-pub struct Machine {
-    pub families: Families,
+pub struct HaproxyPlatform {
+    pub families: AddressFamilies,
     pub automatic_sni: AutomaticSni,
     /// How consistent hashing identifies servers.
-    pub known_by: KnownBy,
+    pub hash_key: ServerHashKey,
     /// Whether servers with cookies can be added at runtime.
-    pub takes_cookies: bool,
+    pub supports_dynamic_cookies: bool,
     /// Whether backends can be added at runtime. This also enables adding certificates at runtime.
-    pub takes_backends: bool,
+    pub supports_dynamic_backends: bool,
 }
 
-impl Machine {
+impl HaproxyPlatform {
     /// Derives the properties from the HAProxy `version`, which is `None` if HAProxy is not installed.
-    pub fn new(families: Families, version: Option<Version>) -> Self {
+    pub fn new(families: AddressFamilies, version: Option<Version>) -> Self {
         Self {
             families,
-            automatic_sni: version.map(AutomaticSni::of).unwrap_or_default(),
-            known_by: version.map(KnownBy::of).unwrap_or_default(),
-            takes_cookies: version.is_some_and(|version| version >= WITH_COOKIES),
-            takes_backends: version.is_some_and(|version| version >= WITH_BACKENDS),
+            automatic_sni: version.map(AutomaticSni::for_version).unwrap_or_default(),
+            hash_key: version.map(ServerHashKey::for_version).unwrap_or_default(),
+            supports_dynamic_cookies: version.is_some_and(|version| version >= DYNAMIC_COOKIES_SINCE),
+            supports_dynamic_backends: version.is_some_and(|version| version >= DYNAMIC_BACKENDS_SINCE),
         }
     }
 }
@@ -152,7 +152,7 @@ impl Machine {
 /// The reasons why a spec cannot be rendered for a node. The error is permanent: only a change of the spec fixes it.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error(transparent)]
-pub struct RenderError(#[from] pub Findings);
+pub struct RenderError(#[from] pub Diagnostics);
 
 /// Renders `spec` for `node`, assuming the default [`HaproxyPlatform`].
 ///
@@ -162,8 +162,8 @@ pub fn render(
     spec: &Spec,
     node: &NodeContext,
     engine: &dyn TemplateEngine,
-) -> Result<Rendered, RenderError> {
-    render_on(spec, node, Machine::default(), engine)
+) -> Result<RenderedConfig, RenderError> {
+    render_on(spec, node, HaproxyPlatform::default(), engine)
 }
 
 /// Renders `spec` for `node` on `platform`.
@@ -173,10 +173,10 @@ pub fn render(
 pub fn render_on(
     spec: &Spec,
     node: &NodeContext,
-    platform: Machine,
+    platform: HaproxyPlatform,
     engine: &dyn TemplateEngine,
-) -> Result<Rendered, RenderError> {
-    render_with(spec, node, platform, &Held::default(), engine, None)
+) -> Result<RenderedConfig, RenderError> {
+    render_with(spec, node, platform, &InstalledCertificates::default(), engine, None)
 }
 
 /// Renders `spec` for `node` with the fleet's `certificates`, reusing the unchanged parts of the node's `previous`
@@ -184,30 +184,30 @@ pub fn render_on(
 pub fn render_with(
     spec: &Spec,
     node: &NodeContext,
-    platform: Machine,
-    certificates: &Held,
+    platform: HaproxyPlatform,
+    certificates: &InstalledCertificates,
     engine: &dyn TemplateEngine,
-    previous: Option<&Rendered>,
-) -> Result<Rendered, RenderError> {
+    previous: Option<&RenderedConfig>,
+) -> Result<RenderedConfig, RenderError> {
     let (mut rendered, file_registry) = render_text(spec, node, platform, certificates, engine, previous)?;
-    if acme::is_asked(spec) {
-        if let Some(diagnostic) = acme::fault(rendered.frame()) {
-            return Err(Findings::from(diagnostic).into());
+    if acme::uses_http_challenge(spec) {
+        if let Some(diagnostic) = acme::missing_rules_error(rendered.body_without_servers()) {
+            return Err(Diagnostics::from(diagnostic).into());
         }
-        rendered.look_up(acme::map(spec, certificates));
+        rendered.add_map(acme::thumbprint_map(spec, certificates));
     }
-    let spec_files = file_registry.into_files(spec, rendered.frame(), certificates, previous)?;
+    let spec_files = file_registry.into_files(spec, rendered.body_without_servers(), certificates, previous)?;
     if !spec_files.is_empty() {
-        rendered.take(spec_files);
+        rendered.set_spec_files(spec_files);
     }
-    let lists = rendered.files.iter().map(|file| file.text.as_str());
-    let spec_files = rendered.given.iter();
+    let lists = rendered.aux_files.iter().map(|file| file.text.as_str());
+    let spec_files = rendered.spec_files.iter();
     let spec_files = spec_files.filter(|file| file.is_certificate_list());
     let lists = lists.chain(spec_files.map(|file| &**file.text()));
-    let texts: Vec<_> = lists.chain([rendered.frame.as_str()]).collect();
+    let texts: Vec<_> = lists.chain([rendered.body_without_servers.as_str()]).collect();
     rendered.certificates = certificates.used_in(&texts);
     if let Some(limit) = spec.global.hard_stop_after {
-        rendered.patience = match limit.duration() {
+        rendered.default_drain_timeout = match limit.duration() {
             Duration::ZERO => Duration::MAX,
             limit => limit,
         };
@@ -218,15 +218,15 @@ pub fn render_with(
 fn render_text(
     spec: &Spec,
     node: &NodeContext,
-    platform: Machine,
-    certificates: &Held,
+    platform: HaproxyPlatform,
+    certificates: &InstalledCertificates,
     engine: &dyn TemplateEngine,
-    previous: Option<&Rendered>,
-) -> Result<(Rendered, Names), RenderError> {
-    let mut file_registry = Names::of(spec);
+    previous: Option<&RenderedConfig>,
+) -> Result<(RenderedConfig, FileRegistry), RenderError> {
+    let mut file_registry = FileRegistry::for_spec(spec);
     let mut render_verbatim = |origin: &str, text: &str| {
-        no_nul(origin, text)?;
-        let rendered = Rendered::from_text(&file_registry.resolve(text), origin);
+        reject_nul(origin, text)?;
+        let rendered = RenderedConfig::from_text(&file_registry.resolve(text), origin);
         Ok((rendered, std::mem::take(&mut file_registry)))
     };
     if let Some(text) = &spec.haproxy_cfg {
@@ -236,37 +236,37 @@ fn render_text(
         let text = template::expand(source, spec, node, certificates, engine)?;
         return render_verbatim("template", &text);
     }
-    no_double_bind(spec, node)?;
-    let ca_files = file_registry.of_authorities(spec);
-    let mut lines = Lines::naming(file_registry);
-    process::global(&mut lines, &spec.global, http3::needs_right(spec));
-    let defaults = process::defaults(&mut lines, &spec.global, &spec.defaults);
-    let mut backend_templates = match platform.takes_backends {
-        true => Kinds::inheriting(&lines, defaults, &spec.defaults.raw),
-        false => Kinds::default(),
+    reject_duplicate_binds(spec, node)?;
+    let ca_files = file_registry.register_ca_files(spec);
+    let mut lines = Lines::with_files(file_registry);
+    global_defaults::write_global(&mut lines, &spec.global, http3::needs_bind_capability(spec));
+    let defaults = global_defaults::write_defaults(&mut lines, &spec.global, &spec.defaults);
+    let mut backend_templates = match platform.supports_dynamic_backends {
+        true => BackendTemplates::inheriting(&lines, defaults, &spec.defaults.raw),
+        false => BackendTemplates::default(),
     };
     let backend_names = spec
         .backends
         .iter()
         .map(|backend| backend.name.as_str())
         .collect();
-    let mut aux_files = Beside::default();
+    let mut aux_files = AuxFiles::default();
     let tls_port = tls_port(spec);
     let vips = spec.virtual_routers().map(|(address, _)| address).collect();
     for (index, frontend) in spec.frontends.iter().enumerate() {
-        let context = frontend::Place {
+        let context = frontend::FrontendContext {
             node,
             families: platform.families,
-            held: certificates,
-            takes_certificates: platform.takes_backends,
-            is_logged: process::is_logged(&spec.global, &spec.defaults),
+            certificates,
+            supports_dynamic_certificates: platform.supports_dynamic_backends,
+            has_default_httplog: global_defaults::needs_default_logging(&spec.global, &spec.defaults),
             tls_port,
-            answers_issuers: acme::is_asked(spec),
-            moving: &vips,
+            serves_acme_challenges: acme::uses_http_challenge(spec),
+            vips: &vips,
             backends: &backend_names,
         };
         let path = format!("frontends[{index}]");
-        frontend::frontend(&mut lines, &path, frontend, context, &mut aux_files);
+        frontend::write_frontend(&mut lines, &path, frontend, context, &mut aux_files);
     }
     let strip_lengths = strip::lengths(&spec.frontends);
     let frontends = spec.frontends.iter();
@@ -281,18 +281,18 @@ fn render_text(
         .map(str::trim_start)
         .any(|line| line.starts_with("default-server"));
     for (index, backend) in spec.backends.iter().enumerate() {
-        let context = backend::Context {
+        let context = backend::BackendContext {
             node,
-            machine: platform,
+            platform,
             has_agent_check: has_default_agent_check || has_agent(&backend.raw),
             has_default_server,
-            stripped: &strip_lengths,
-            led_to: &routed_backends,
-            authorities: &ca_files,
-            last: previous.get(backend.name.as_str()).copied(),
+            strip_lengths: &strip_lengths,
+            routed_backends: &routed_backends,
+            ca_files: &ca_files,
+            previous: previous.get(backend.name.as_str()).copied(),
         };
         let path = format!("backends[{index}]");
-        backends.push(backend::backend(
+        backends.push(backend::write_backend(
             &mut lines,
             &path,
             backend,
@@ -306,21 +306,21 @@ fn render_text(
         lines.verbatim("raw", "", text);
     }
     backend_templates.write(&mut lines);
-    let mut built = lines.finish().map_err(Findings)?;
-    let file_registry = std::mem::take(&mut built.names);
+    let mut built = lines.finish().map_err(Diagnostics)?;
+    let file_registry = std::mem::take(&mut built.file_registry);
     let frontends = spec.frontends.iter();
     // A `maxconn` in a raw line overrides the field.
     let frontends = frontends.filter(|frontend| !frontend.raw.iter().any(|line| line.contains("maxconn")));
     let limits = frontends.filter_map(|frontend| Some((frontend.name.clone(), frontend.maxconn?)));
-    let mut rendered = Rendered::from_built(built, backends, aux_files);
+    let mut rendered = RenderedConfig::from_built(built, backends, aux_files);
     rendered.frontend_limits = limits.collect();
     let frontends = spec.frontends.iter();
-    rendered.shared_rates = frontends.flat_map(SharedRate::all_of).collect();
+    rendered.shared_rates = frontends.flat_map(SharedRateLimit::for_frontend).collect();
     Ok((rendered, file_registry))
 }
 
 /// Returns a digest that covers the body, the maps and the spec files.
-fn digest(body: &str, maps: &[RenderedMap], spec_files: &[GivenFile]) -> Digest {
+fn digest(body: &str, maps: &[RenderedMap], spec_files: &[RenderedSpecFile]) -> Digest {
     let mut input = Cow::Borrowed(body);
     for map in maps {
         input.to_mut()
@@ -335,7 +335,7 @@ fn digest(body: &str, maps: &[RenderedMap], spec_files: &[GivenFile]) -> Digest 
 
 /// Returns the port for HTTPS redirects: 443 if it has a TLS bind or no TLS bind exists, otherwise the first TLS port.
 fn tls_port(spec: &Spec) -> u16 {
-    const USUAL: u16 = 443;
+    const HTTPS_PORT: u16 = 443;
     let frontends = spec.frontends.iter();
     let frontends = frontends.filter(|frontend| frontend.mode == Mode::Http);
     let binds = frontends.flat_map(|frontend| &frontend.binds);
@@ -343,13 +343,13 @@ fn tls_port(spec: &Spec) -> u16 {
         .filter(|bind| bind.tls.is_some())
         .map(|bind| bind.port)
         .collect();
-    let first = ports.first().filter(|_| !ports.contains(&USUAL));
-    first.copied().unwrap_or(USUAL)
+    let first = ports.first().filter(|_| !ports.contains(&HTTPS_PORT));
+    first.copied().unwrap_or(HTTPS_PORT)
 }
 
 /// Rejects two binds that resolve to the same address on this node, because one says `node` and the other gives the
 /// node's address. HAProxy would accept both and split the connections between the two frontends.
-fn no_double_bind(spec: &Spec, node: &NodeContext) -> Result<(), RenderError> {
+fn reject_duplicate_binds(spec: &Spec, node: &NodeContext) -> Result<(), RenderError> {
     let mut bound = BTreeMap::new();
     for (index, frontend) in spec.frontends.iter().enumerate() {
         for (bind_index, bind) in frontend.binds.iter().enumerate() {
@@ -364,26 +364,26 @@ fn no_double_bind(spec: &Spec, node: &NodeContext) -> Result<(), RenderError> {
                     "on node {} this bind resolves to {address} port {}, which {first} already binds",
                     node.id, bind.port
                 );
-                return Err(Findings::from(Finding::new(path, message)).into());
+                return Err(Diagnostics::from(Diagnostic::new(path, message)).into());
             }
         }
     }
     Ok(())
 }
 
-fn no_nul(path: &str, text: &str) -> Result<(), RenderError> {
+fn reject_nul(path: &str, text: &str) -> Result<(), RenderError> {
     if text.contains('\0') {
         let message = "contains a NUL character, which HAProxy cannot parse";
-        return Err(Findings::from(Finding::new(path, message)).into());
+        return Err(Diagnostics::from(Diagnostic::new(path, message)).into());
     }
     Ok(())
 }
 
 /// Reports an error at `path` unless `text` is a valid name. Quoting is not enough, because names also appear inside
 /// HAProxy expressions.
-fn expect_name(lines: &mut Lines, path: &str, text: &str) {
+fn validate_name(lines: &mut Lines, path: &str, text: &str) {
     if !is_name(text) {
-        lines.fault(
+        lines.report_error(
             path,
             format!("{text:?} is not a valid name: use A-Z, a-z, 0-9, '-', '_', '.' and ':'"),
         );

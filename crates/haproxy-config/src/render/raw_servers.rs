@@ -9,9 +9,9 @@ use crate::text::{sections, split};
 /// See Configuration Manual, section 5.2.
 const DISABLED: &str = "disabled";
 /// The keyword that defines several servers in one line (Configuration Manual, section 4.2).
-const TEMPLATE: &str = "server-template";
+const SERVER_TEMPLATE: &str = "server-template";
 /// The most servers per `server-template` line whose admin state can be overridden.
-const MOST_OF_TEMPLATE: usize = 10_000;
+const MAX_TEMPLATE_SERVERS: usize = 10_000;
 
 /// A server that is defined by a verbatim `server` or `server-template` line.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -20,9 +20,9 @@ pub struct RawServer {
     pub backend: String,
     pub name: String,
     /// The operator's override, if any.
-    pub asked: Option<AdminState>,
+    pub admin_override: Option<AdminState>,
     /// The state that the line itself sets.
-    pub own: AdminState,
+    pub configured_state: AdminState,
     /// The 0-based line number in the body. `text` is the original line.
     line: usize,
     text: String,
@@ -34,9 +34,9 @@ impl RawServer {
     ///
     /// Returns `None` if the line needs no change, or cannot be edited safely because it is a template or has quotes.
     /// In the latter case the state is set through the Runtime API.
-    fn line(&self) -> Option<String> {
-        let is_template = self.text.trim_start().starts_with(TEMPLATE);
-        if self.asked != Some(AdminState::Maint) || self.own == AdminState::Maint || is_template
+    fn disabled_line(&self) -> Option<String> {
+        let is_template = self.text.trim_start().starts_with(SERVER_TEMPLATE);
+        if self.admin_override != Some(AdminState::Maint) || self.configured_state == AdminState::Maint || is_template
         {
             return None;
         }
@@ -72,15 +72,15 @@ pub(super) fn in_text(body: &str, origins: &[Origin]) -> Vec<RawServer> {
             };
             let names = match keyword.as_str() {
                 "server" => vec![name.clone()],
-                TEMPLATE => numbered(name, options.first()),
+                SERVER_TEMPLATE => template_server_names(name, options.first()),
                 _ => continue,
             };
             let is_disabled = options.iter().any(|word| word == DISABLED);
             servers.extend(names.into_iter().map(|name| RawServer {
                 backend: backend.to_owned(),
                 name,
-                asked: None,
-                own: match is_disabled {
+                admin_override: None,
+                configured_state: match is_disabled {
                     true => AdminState::Maint,
                     false => AdminState::Ready,
                 },
@@ -93,22 +93,22 @@ pub(super) fn in_text(body: &str, origins: &[Origin]) -> Vec<RawServer> {
 }
 
 /// Returns the server names that `server-template` generates from `prefix` and a count or range.
-fn numbered(prefix: &str, numbers: Option<&String>) -> Vec<String> {
+fn template_server_names(prefix: &str, numbers: Option<&String>) -> Vec<String> {
     let numbers = numbers.map(String::as_str).unwrap_or_default();
     let (first, last) = numbers.split_once('-').unwrap_or(("1", numbers));
     let (Ok(first), Ok(last)) = (first.parse::<u32>(), last.parse::<u32>()) else {
         return Vec::new();
     };
-    let numbers = (first..=last).take(MOST_OF_TEMPLATE);
+    let numbers = (first..=last).take(MAX_TEMPLATE_SERVERS);
     numbers.map(|number| format!("{prefix}{number}")).collect()
 }
 
 /// Returns whether `text` may define a server. This is a fast check with false positives.
-pub(super) fn may_be_in(text: &str) -> bool {
+pub(super) fn may_define_servers(text: &str) -> bool {
     let mut keywords = text
         .lines()
         .filter_map(|line| line.split_whitespace().next());
-    keywords.any(|word| ["server", TEMPLATE].contains(&word) || word.contains(['"', '\'', '\\']))
+    keywords.any(|word| ["server", SERVER_TEMPLATE].contains(&word) || word.contains(['"', '\'', '\\']))
 }
 
 fn has_servers(kind: &str) -> bool {
@@ -116,8 +116,8 @@ fn has_servers(kind: &str) -> bool {
 }
 
 /// Updates the line of `server` in `body` to reflect its override.
-pub(super) fn put(body: &mut String, server: &RawServer) {
-    let line = server.line();
+pub(super) fn update_line(body: &mut String, server: &RawServer) {
+    let line = server.disabled_line();
     let line = line.as_deref().unwrap_or(&server.text);
     let mut updated = String::with_capacity(body.len() + DISABLED.len() + 1);
     for (index, text) in body.lines().enumerate() {

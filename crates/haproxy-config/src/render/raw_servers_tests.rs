@@ -20,15 +20,15 @@ peers others
     server lb2 192.0.2.31:1024
 ";
 
-fn found() -> Vec<RawServer> {
+fn parsed_servers() -> Vec<RawServer> {
     in_text(TEXT, &[])
 }
 
 #[test]
 fn finds_servers_only_in_backend_and_listen_sections() {
-    let names: Vec<_> = found()
+    let names: Vec<_> = parsed_servers()
         .iter()
-        .map(|server| format!("{}/{} {}", server.backend, server.name, server.own.as_str()))
+        .map(|server| format!("{}/{} {}", server.backend, server.name, server.configured_state.as_str()))
         .collect();
     assert_eq!(
         names,
@@ -73,14 +73,14 @@ fn disabled_is_inserted_after_the_address_and_removed_again() {
         (7, "    server s1 192.0.2.21:80 disabled"),
     ];
     for (index, line) in cases {
-        let mut server = found().remove(index);
+        let mut server = parsed_servers().remove(index);
         let mut body = TEXT.to_owned();
-        server.asked = Some(AdminState::Maint);
-        put(&mut body, &server);
+        server.admin_override = Some(AdminState::Maint);
+        update_line(&mut body, &server);
         assert_eq!(body.lines().nth(server.line), Some(line));
         assert_eq!(body.lines().count(), TEXT.lines().count());
-        server.asked = None;
-        put(&mut body, &server);
+        server.admin_override = None;
+        update_line(&mut body, &server);
         assert_eq!(body, TEXT);
     }
 }

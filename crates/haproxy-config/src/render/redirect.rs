@@ -3,17 +3,17 @@
 use hafleet_model::spec::{Redirect, RedirectScheme, Www};
 
 use super::condition::{Condition, except_hosts, except_paths};
-use super::forwarded::Scheme;
+use super::forwarded::SchemeSource;
 use super::lines::{Line, Lines};
-use crate::text::format_literal;
+use crate::text::escape_log_format;
 
 /// Writes the rules for `redirect`, whose spec path is `path`. `tls_port` replaces an explicit port in the host, and is
 /// `None` if port 80 is the only plaintext port.
-pub(super) fn redirect(
+pub(super) fn write_redirect(
     lines: &mut Lines,
     path: &str,
     redirect: &Redirect,
-    scheme: Scheme,
+    scheme: SchemeSource,
     tls_port: Option<u16>,
 ) {
     let condition = Condition::new(
@@ -22,7 +22,7 @@ pub(super) fn redirect(
         redirect.host.as_deref(),
         redirect.path_prefix.as_deref(),
     );
-    let condition = condition.at(lines, path, redirect.path.as_deref());
+    let condition = condition.with_exact_path(lines, path, redirect.path.as_deref());
     let end_with_condition = |line: Line<'_>| {
         let line = except_paths(condition.append(line), &redirect.except_paths);
         except_hosts(line, &redirect.except_hosts).end();
@@ -31,55 +31,55 @@ pub(super) fn redirect(
         // Rewrite the port, or clients would attempt TLS on the plaintext port.
         let line = lines.line(path, "http-request replace-header host");
         let line = match tls_port {
-            None => line.fixed(r"(.*):80$ \\1"),
-            Some(443) => line.fixed(r"(.*):[0-9]+$ \\1"),
+            None => line.literal(r"(.*):80$ \\1"),
+            Some(443) => line.literal(r"(.*):[0-9]+$ \\1"),
             Some(port) => line.word("(.*):[0-9]+$").word(format!(r"\1:{port}")),
         };
-        end_with_condition(line.fixed("if").fixed(scheme.is_clear()));
+        end_with_condition(line.literal("if").literal(scheme.plaintext_condition()));
     }
     if let Some(www) = redirect.www {
-        for (scheme_condition, url_scheme) in [(scheme.is_tls(), "https"), (scheme.is_clear(), "http")] {
+        for (scheme_condition, url_scheme) in [(scheme.tls_condition(), "https"), (scheme.plaintext_condition(), "http")] {
             let line = lines.line(path, "http-request redirect prefix");
             let line = line.word(match www {
                 Www::Add => format!("{url_scheme}://www.%[req.hdr(host)]"),
                 Www::Remove => format!(r"{url_scheme}://%[req.hdr(host),regsub(^www\.,,i)]"),
             });
-            let line = line.fixed("code").word(redirect.code).fixed("if");
-            let line = line.fixed(scheme_condition);
+            let line = line.literal("code").word(redirect.code).literal("if");
+            let line = line.literal(scheme_condition);
             end_with_condition(line.flag("{ req.hdr(host) -i -m beg www. }", www == Www::Remove));
         }
         return;
     }
     let line = lines.line(path, "http-request redirect");
-    let line = target(line, redirect).fixed("code").word(redirect.code);
+    let line = append_target(line, redirect).literal("code").word(redirect.code);
     // Requests that already use the target scheme are not redirected, which would cause a loop.
-    let is_unconditional = condition.is_always()
+    let is_unconditional = condition.matches_all()
         && redirect.except_paths.is_empty()
         && redirect.except_hosts.is_empty();
     end_with_condition(match redirect.scheme {
-        Some(RedirectScheme::Https) => line.fixed("if").fixed(scheme.is_clear()),
-        Some(RedirectScheme::Http) => line.fixed("if").fixed(scheme.is_tls()),
+        Some(RedirectScheme::Https) => line.literal("if").literal(scheme.plaintext_condition()),
+        Some(RedirectScheme::Http) => line.literal("if").literal(scheme.tls_condition()),
         None if is_unconditional => line,
-        None => line.fixed("if"),
+        None => line.literal("if"),
     });
 }
 
 /// Appends the redirect's target.
-fn target<'l>(line: Line<'l>, redirect: &Redirect) -> Line<'l> {
+fn append_target<'l>(line: Line<'l>, redirect: &Redirect) -> Line<'l> {
     if let Some(scheme) = redirect.scheme {
-        return line.fixed(match scheme {
+        return line.literal(match scheme {
             RedirectScheme::Https => "scheme https",
             RedirectScheme::Http => "scheme http",
         });
     }
     if let Some(prefix) = &redirect.prefix {
-        return line.fixed("prefix").format_word(prefix);
+        return line.literal("prefix").format_word(prefix);
     }
-    let line = line.fixed("location");
+    let line = line.literal("location");
     let (Some(new), Some(old)) = (&redirect.replace_prefix, &redirect.path_prefix) else {
         return line.format_word(redirect.location.as_deref().unwrap_or_default());
     };
-    let new = format_literal(new.trim_end_matches('/'));
+    let new = escape_log_format(new.trim_end_matches('/'));
     let length = old.trim_end_matches('/').len();
     match new.is_empty() {
         false => line.word(format!("{new}%[pathq,bytes({length})]")),

@@ -9,9 +9,9 @@ use std::fmt::Write as _;
 use hafleet_model::Digest;
 use serde::{Deserialize, Serialize};
 
-use crate::text::{begins_section, plain_words};
+use crate::text::{is_section_keyword, plain_words};
 
-const BACKEND: &str = "backend ";
+const BACKEND_PREFIX: &str = "backend ";
 
 /// A fingerprint of a configuration that ignores whatever the Runtime API can change, such as the addresses, ports and
 /// weights of servers.
@@ -23,12 +23,12 @@ pub struct ReloadSignature {
 
 impl ReloadSignature {
     /// Computes the signature of `signature_text`, in which values that can change at runtime are already masked.
-    pub(super) fn of(signature_text: &str) -> Self {
+    pub(super) fn from_text(signature_text: &str) -> Self {
         let mut sections: Vec<(String, String)> = Vec::new();
         for line in signature_text.lines() {
             let mut words = line.split_whitespace();
             let first = words.next().unwrap_or_default();
-            if begins_section(first) {
+            if is_section_keyword(first) {
                 let name = words.next().unwrap_or_default();
                 let header = format!("{first} {name}").trim_end().to_owned();
                 sections.push((header, String::new()));
@@ -49,7 +49,7 @@ impl ReloadSignature {
     }
 
     /// Adds the names and digests of files that HAProxy reads only at startup.
-    pub(super) fn add<'f>(&mut self, files: impl Iterator<Item = (&'f str, Digest)>) {
+    pub(super) fn add_files<'f>(&mut self, files: impl Iterator<Item = (&'f str, Digest)>) {
         let files = files.map(|(name, digest)| (name.to_owned(), digest));
         self.sections.extend(files);
     }
@@ -76,11 +76,11 @@ impl ReloadSignature {
         ];
         let mut description = String::new();
         for (verb, headers) in parts {
-            append(&mut description, verb, &headers);
+            append_clause(&mut description, verb, &headers);
         }
         if description.is_empty() {
-            let order = self.order();
-            if order.is_some() && order == earlier.order() {
+            let order = self.ordered_sections();
+            if order.is_some() && order == earlier.ordered_sections() {
                 return None;
             }
             description.push_str("section order changed");
@@ -90,8 +90,8 @@ impl ReloadSignature {
 
     /// Returns the sections whose order matters, which are all but the backends. Returns `None` if backends may inherit
     /// from different `defaults` sections, because their order then matters too.
-    fn order(&self) -> Option<Vec<&(String, Digest)>> {
-        let is_backend = |(header, _): &&(String, Digest)| header.starts_with(BACKEND);
+    fn ordered_sections(&self) -> Option<Vec<&(String, Digest)>> {
+        let is_backend = |(header, _): &&(String, Digest)| header.starts_with(BACKEND_PREFIX);
         let mut from_first_backend = self.sections.iter().skip_while(|section| !is_backend(section));
         let has_same_defaults = !from_first_backend.any(|(header, _)| header.starts_with("defaults"));
         let others = self.sections.iter().filter(|section| !is_backend(section));
@@ -102,15 +102,15 @@ impl ReloadSignature {
     pub fn backends(&self) -> BTreeSet<&str> {
         let sections = self.sections.iter();
         sections
-            .filter_map(|(header, _)| header.strip_prefix(BACKEND))
+            .filter_map(|(header, _)| header.strip_prefix(BACKEND_PREFIX))
             .collect()
     }
 
     /// Returns a copy without the sections of `backends`.
     #[must_use]
-    pub fn without(&self, backends: &BTreeSet<&str>) -> Self {
+    pub fn without_backends(&self, backends: &BTreeSet<&str>) -> Self {
         let is_excluded = |header: &str| {
-            let name = header.strip_prefix(BACKEND);
+            let name = header.strip_prefix(BACKEND_PREFIX);
             name.is_some_and(|name| backends.contains(name))
         };
         let others = self.sections.iter().filter(|(header, _)| !is_excluded(header));
@@ -140,7 +140,7 @@ impl ReloadSignature {
 }
 
 /// Appends a clause such as `frontend web and backend app changed`, naming at most four sections.
-fn append(description: &mut String, verb: &str, headers: &[String]) {
+fn append_clause(description: &mut String, verb: &str, headers: &[String]) {
     let Some((last, others)) = headers.split_last() else {
         return;
     };
@@ -162,9 +162,9 @@ mod tests {
     #[test]
     fn difference_names_sections() {
         let before =
-            ReloadSignature::of("global\n  maxconn 1\nfrontend web\n  bind :1\nbackend old\n");
+            ReloadSignature::from_text("global\n  maxconn 1\nfrontend web\n  bind :1\nbackend old\n");
         let after =
-            ReloadSignature::of("global\n  maxconn 2\nfrontend web\n  bind :1\nbackend new\n");
+            ReloadSignature::from_text("global\n  maxconn 2\nfrontend web\n  bind :1\nbackend new\n");
         assert_eq!(
             after.difference_from(&before).unwrap(),
             "global changed; backend new added; backend old removed"
@@ -175,7 +175,7 @@ mod tests {
     #[test]
     fn section_order_matters_except_for_backends() {
         let differ = |before: &str, after: &str| {
-            let [before, after] = [before, after].map(ReloadSignature::of);
+            let [before, after] = [before, after].map(ReloadSignature::from_text);
             after.difference_from(&before).is_some()
         };
         assert!(differ(
@@ -194,17 +194,17 @@ mod tests {
 
     #[test]
     fn lists_and_removes_backends() {
-        let signature = ReloadSignature::of("defaults\nbackend a\n  b\nbackend ab\nlisten c\n");
+        let signature = ReloadSignature::from_text("defaults\nbackend a\n  b\nbackend ab\nlisten c\n");
         assert_eq!(signature.backends(), ["a", "ab"].into());
-        let others = ReloadSignature::of("defaults\nbackend ab\nlisten c\n");
-        assert_eq!(signature.without(&["a", "c"].into()), others);
+        let others = ReloadSignature::from_text("defaults\nbackend ab\nlisten c\n");
+        assert_eq!(signature.without_backends(&["a", "c"].into()), others);
     }
 
     #[test]
     fn long_section_list_is_abbreviated() {
         let text: String = (0..9).map(|n| format!("backend b{n}\n")).collect();
-        let description = ReloadSignature::of(&text)
-            .difference_from(&ReloadSignature::of(""))
+        let description = ReloadSignature::from_text(&text)
+            .difference_from(&ReloadSignature::from_text(""))
             .unwrap();
         assert_eq!(
             description,

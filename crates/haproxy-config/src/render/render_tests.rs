@@ -18,12 +18,12 @@ pub(super) fn node() -> NodeContext {
     }
 }
 
-fn rendered(text: &str) -> Rendered {
+fn rendered(text: &str) -> RenderedConfig {
     let loaded = load(text).unwrap();
     render(&loaded.spec, &node(), &InProcess).unwrap()
 }
 
-fn faults(spec: &Spec) -> Vec<Finding> {
+fn render_errors(spec: &Spec) -> Vec<Diagnostic> {
     render(spec, &node(), &InProcess)
         .err()
         .map(|error| error.0.0)
@@ -128,7 +128,7 @@ listen stats
 ";
 
 /// Returns the word count and keyword of each line, as HAProxy would split it.
-pub(super) fn structure(rendered: &Rendered) -> Vec<(usize, String)> {
+pub(super) fn structure(rendered: &RenderedConfig) -> Vec<(usize, String)> {
     let lines = rendered.body().lines().map(crate::text::split);
     lines
         .map(|words| {
@@ -206,7 +206,7 @@ fn exposes_listeners_and_servers() {
 
 #[test]
 fn wildcard_bind_is_ipv4_only_without_ipv6() {
-    let platform = Machine::new(Families::Ipv4, None);
+    let platform = HaproxyPlatform::new(AddressFamilies::Ipv4, None);
     let loaded = load(FULL).unwrap();
     let config = render_on(&loaded.spec, &node(), platform, &InProcess).unwrap();
     assert!(config.body().contains("bind 0.0.0.0:80\n"));
@@ -217,7 +217,7 @@ fn backend_templates_come_last() {
     let text = "version: 1\nbackends:\n- {name: a}\n- {name: b, servers: [{name: s, address: 192.0.2.1, port: 80}]}\n\
                 - {name: c, cookie: {name: S}}\n- {name: d, raw: [retries 2]}\n- {name: e, balance: source}\nraw: '# last'\n";
     let body = |text: &str, version: &str| {
-        let platform = Machine::new(Families::Both, Some(version.parse().unwrap()));
+        let platform = HaproxyPlatform::new(AddressFamilies::Both, Some(version.parse().unwrap()));
         let spec = load(text).unwrap().spec;
         let config = render_on(&spec, &node(), platform, &InProcess).unwrap();
         config.body().to_owned()
@@ -260,14 +260,14 @@ fn sni_is_sent_only_if_configured() {
             "version: 1\nbackends: [{{name: app, servers: [{}]}}]\n",
             server(tls)
         );
-        let platform = Machine::new(Families::Both, Some(version.parse().unwrap()));
+        let platform = HaproxyPlatform::new(AddressFamilies::Both, Some(version.parse().unwrap()));
         let rendered = render_on(&load(&text).unwrap().spec, &node(), platform, &InProcess);
         let rendered = rendered.unwrap();
         let added = rendered
             .servers()
             .next()
             .unwrap()
-            .words()
+            .args()
             .unwrap()
             .join(" ");
         (
@@ -304,7 +304,7 @@ fn hosts_share_one_condition_and_overlong_lines_are_rejected() {
         "scheme: https",
         &format!("scheme: https, except_paths: [{}]", paths.join(", ")),
     );
-    let errors = faults(&load(&both).unwrap().spec);
+    let errors = render_errors(&load(&both).unwrap().spec);
     assert!(errors[0].message.contains("more than 64 words"), "{errors:?}");
     assert_eq!(errors[0].path, "frontends[0].redirects[0]");
 }
@@ -457,7 +457,7 @@ fn template_error_reports_its_line() {
         ("{{ ('a' ~ '\\n') | quote }}", "line 1", "control character"),
     ];
     for (text, line, fragment) in cases {
-        let errors = faults(&template(text));
+        let errors = render_errors(&template(text));
         assert_eq!(errors.len(), 1, "{text}");
         assert_eq!(errors[0].path, "template");
         let message = &errors[0].message;
@@ -520,7 +520,7 @@ fn unsupported_option_is_commented_out() {
         .replace("backends:\n", "backends:\n- {name: mail, mode: tcp}\n");
     let with = rendered(&text);
     let mut without = with.clone();
-    without.without_idle_close();
+    without.disable_idle_close();
     let lines = with.body().lines().zip(without.body().lines());
     let changed: Vec<_> = lines.filter(|(before, after)| before != after).collect();
     let expected = [IDLE_CLOSE.to_owned(), format!("no {IDLE_CLOSE}")];
@@ -554,16 +554,16 @@ global
 
 ";
     let body = "frontend web\n  bind :80\n";
-    let config = Rendered::from_text(body, "haproxy_cfg");
+    let config = RenderedConfig::from_text(body, "haproxy_cfg");
     assert_eq!(config.digest(), Digest::of(body.as_bytes()));
-    assert_eq!(*config.reload_signature(), ReloadSignature::of("frontend web\nbind :80\n"));
+    assert_eq!(*config.reload_signature(), ReloadSignature::from_text("frontend web\nbind :80\n"));
 
     let [socket, maps, state] = ["/run/1.sock", "/maps", "/state"].map(std::path::Path::new);
     let prelude = Prelude::new(socket, maps, state).unwrap();
-    let current = config.file(&prelude.reading(body, Version::new(3, 0, 0)));
+    let current = config.file(&prelude.for_body(body, Version::new(3, 0, 0)));
     let released = format!("{released_prelude}{body}");
     for file in [&current, &released] {
-        assert_eq!(Prelude::part(file).unwrap().1, body);
+        assert_eq!(Prelude::split_file(file).unwrap().1, body);
     }
     let directives = |file: &str| Vec::from_iter(file.lines().map(crate::text::split));
     assert_eq!(directives(&current), directives(&released));
@@ -573,9 +573,9 @@ global
 #[test]
 fn commented_out_lines_keep_their_released_text() {
     let text = "global\n  master-worker\ndefaults\n  option idle-close-on-response\n";
-    let mut config = Rendered::from_text(text, "haproxy_cfg");
-    config.without_master();
-    config.without_idle_close();
+    let mut config = RenderedConfig::from_text(text, "haproxy_cfg");
+    config.disable_master_worker();
+    config.disable_idle_close();
     let released = "\
 global
     # left to hafleet's agent: master-worker

@@ -6,57 +6,57 @@ use std::time::Duration;
 
 use hafleet_model::Digest;
 use hafleet_model::overrides::AdminState;
-use hafleet_model::spec::Finding;
+use hafleet_model::spec::Diagnostic;
 
-use super::access::SharedRate;
+use super::access::SharedRateLimit;
 use super::backend::RenderedBackend;
-use super::beside::{Beside, CertificateList, FileBeside};
-use super::changeable_servers::ChangeableBackends;
-use super::given::{GivenFile, Names};
-use super::lines::{Built, Origin};
+use super::aux_files::{AuxFiles, CertificateList, AuxFile};
+use super::text_servers::TextBackends;
+use super::spec_files::{RenderedSpecFile, FileRegistry};
+use super::lines::{BuiltConfig, Origin};
 use super::listener::Listener;
 use super::prelude::Prelude;
 use super::raw_servers::RawServer;
 use super::reload_signature::ReloadSignature;
 use super::routes::RenderedMap;
 use super::server::RenderedServer;
-use super::{acme, admin, changeable_servers, digest, listener, process, raw_servers};
-use crate::certificates::{Held, HeldCertificate};
-use crate::text::{plain_words, without_blanks};
+use super::{acme, admin, text_servers, digest, listener, global_defaults, raw_servers};
+use crate::certificates::{InstalledCertificates, InstalledCertificate};
+use crate::text::{plain_words, normalize_whitespace};
 use crate::version::IDLE_CLOSE;
 
 /// The `global` keywords of master-worker mode (Configuration Manual, section 3.1).
-const MASTER: [&str; 2] = ["master-worker", "mworker-max-reloads"];
+const MASTER_WORKER_KEYWORDS: [&str; 2] = ["master-worker", "mworker-max-reloads"];
 /// The prefix that comments out a master-worker line when the agent manages the HAProxy process.
 ///
 /// Do not reword it: see [`RenderedConfig::comment_out`].
-const LEFT_TO_AGENT: &str = "    # left to hafleet's agent:";
+const MASTER_WORKER_COMMENT: &str = "    # left to hafleet's agent:";
 
 /// The configuration of one node, without the [`Prelude`].
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Rendered {
+pub struct RenderedConfig {
     // Each change clones this struct several times, so the large fields are shared.
     body: Arc<String>,
-    pub(super) frame: Arc<String>,
+    pub(super) body_without_servers: Arc<String>,
     digest: Digest,
     maps: Vec<RenderedMap>,
-    pub(super) files: Vec<FileBeside>,
-    pub(super) given: Vec<GivenFile>,
+    pub(super) aux_files: Vec<AuxFile>,
+    pub(super) spec_files: Vec<RenderedSpecFile>,
     origins: Arc<Vec<Origin>>,
     listeners: Vec<Listener>,
     pub(super) backends: Arc<Vec<RenderedBackend>>,
-    changeable_backends: ChangeableBackends,
-    written: Arc<Vec<RawServer>>,
+    text_backends: TextBackends,
+    raw_servers: Arc<Vec<RawServer>>,
     pub(super) frontend_limits: BTreeMap<String, u32>,
-    pub(super) shared_rates: Vec<SharedRate>,
+    pub(super) shared_rates: Vec<SharedRateLimit>,
     reload_signature: ReloadSignature,
-    pub(super) patience: Duration,
-    pub(super) certificates: Vec<HeldCertificate>,
+    pub(super) default_drain_timeout: Duration,
+    pub(super) certificates: Vec<InstalledCertificate>,
     certificate_lists: Vec<CertificateList>,
-    counting: Vec<String>,
+    block_counting_frontends: Vec<String>,
 }
 
-impl Rendered {
+impl RenderedConfig {
     /// Returns the configuration text.
     pub fn body(&self) -> &str {
         &self.body
@@ -64,8 +64,8 @@ impl Rendered {
 
     /// Returns the body without the lines of the spec's structured servers. Those lines make up most of a large
     /// configuration, and only give server addresses and options.
-    pub fn frame(&self) -> &str {
-        &self.frame
+    pub fn body_without_servers(&self) -> &str {
+        &self.body_without_servers
     }
 
     /// Returns the digest of the body, the maps and the spec files.
@@ -74,9 +74,9 @@ impl Rendered {
     }
 
     /// Returns the digest of each health check, by backend name.
-    pub fn checks(&self) -> BTreeMap<String, Digest> {
+    pub fn health_check_digests(&self) -> BTreeMap<String, Digest> {
         let backends = self.backends.iter();
-        let checks = backends.filter_map(|backend| Some((backend.name.clone(), backend.check?)));
+        let checks = backends.filter_map(|backend| Some((backend.name.clone(), backend.check_digest?)));
         checks.collect()
     }
 
@@ -86,26 +86,26 @@ impl Rendered {
     }
 
     /// Returns the frontends that count requests from blocked clients. Each has a stick table named after it.
-    pub fn counting(&self) -> &[String] {
-        &self.counting
+    pub fn block_counting_frontends(&self) -> &[String] {
+        &self.block_counting_frontends
     }
 
     /// Returns the name and content of each generated file: maps, crt-lists and error pages.
-    pub fn files_beside(&self) -> Vec<(String, String)> {
+    pub fn aux_files(&self) -> Vec<(String, String)> {
         let maps = self.maps.iter().map(|map| (map.file_name(), map.text()));
-        let files = self.files.iter();
+        let files = self.aux_files.iter();
         let files = files.map(|file| (file.file_name.clone(), file.text.clone()));
         maps.chain(files).collect()
     }
 
     /// Returns the spec's files that HAProxy reads.
-    pub fn given(&self) -> &[GivenFile] {
-        &self.given
+    pub fn spec_files(&self) -> &[RenderedSpecFile] {
+        &self.spec_files
     }
 
     /// Returns the names of [`Self::spec_files`].
     pub fn file_names(&self) -> impl Iterator<Item = &str> {
-        self.given.iter().map(GivenFile::name)
+        self.spec_files.iter().map(RenderedSpecFile::name)
     }
 
     /// Returns the spec path of the body's 1-based `line`, such as `frontends[0].binds[1]`, `backends[0].servers[3]`,
@@ -137,7 +137,7 @@ impl Rendered {
     pub fn origin_of_listener(&self, listener: &Listener) -> Option<String> {
         let line = self.body.lines().position(|line| {
             let listeners = listener::in_line(line);
-            listeners.iter().any(|other| other.is_same_place(listener))
+            listeners.iter().any(|other| other.has_same_address(listener))
         });
         self.origin(line? + 1)
     }
@@ -151,17 +151,17 @@ impl Rendered {
 
     /// Returns the servers in `raw` fields, a template or `haproxy_cfg`, in text order. Conditional blocks (`.if`) are
     /// not evaluated.
-    pub fn written(&self) -> &[RawServer] {
-        &self.written
+    pub fn raw_servers(&self) -> &[RawServer] {
+        &self.raw_servers
     }
 
     /// Returns the longest time that a new process needs to learn the old process's stick tables over `peers`. The old
     /// process has this long to start the transfer (Configuration Manual, section 3.5).
-    pub fn teaching_time(&self) -> Duration {
-        const LONGEST: Duration = Duration::from_secs(6);
+    pub fn stick_table_sync_timeout(&self) -> Duration {
+        const SYNC_TIMEOUT: Duration = Duration::from_secs(6);
         let mut lines = self.body.lines().map(str::split_whitespace);
         let has_peers = lines.any(|mut words| words.next() == Some("peers"));
-        if has_peers { LONGEST } else { Duration::ZERO }
+        if has_peers { SYNC_TIMEOUT } else { Duration::ZERO }
     }
 
     /// Returns the `maxconn` of each frontend for which the spec sets one.
@@ -170,7 +170,7 @@ impl Rendered {
     }
 
     /// Returns the rate limits whose counters are shared between nodes.
-    pub fn shared_rates(&self) -> &[SharedRate] {
+    pub fn shared_rates(&self) -> &[SharedRateLimit] {
         &self.shared_rates
     }
 
@@ -180,8 +180,8 @@ impl Rendered {
     }
 
     /// Returns the servers of a template or `haproxy_cfg` that can be changed at runtime, by backend.
-    pub fn changeable_backends(&self) -> &ChangeableBackends {
-        &self.changeable_backends
+    pub fn text_backends(&self) -> &TextBackends {
+        &self.text_backends
     }
 
     /// Sets a server's admin state, and returns whether the server exists.
@@ -194,76 +194,76 @@ impl Rendered {
         let entry = backends.find(|(_, candidate)| candidate.name == backend);
         let position = entry.and_then(|(index, candidate)| Some((index, candidate.servers.iter().position(has_name)?)));
         let Some((backend_index, server_index)) = position else {
-            return self.ask_written(backend, server, admin);
+            return self.set_raw_server_admin(backend, server, admin);
         };
         let target = Arc::make_mut(&mut Arc::make_mut(&mut self.backends)[backend_index].servers[server_index]);
         let previous = std::mem::replace(&mut target.admin, admin);
         let was_disabled = previous == AdminState::Maint;
         if was_disabled != (admin == AdminState::Maint) {
-            admin::disable(
+            admin::set_disabled(
                 Arc::make_mut(&mut self.body),
                 &self.origins,
                 (backend, server),
                 !was_disabled,
             );
-            self.digest = digest(&self.body, &self.maps, &self.given);
+            self.digest = digest(&self.body, &self.maps, &self.spec_files);
         }
         true
     }
 
-    fn ask_written(&mut self, backend: &str, server: &str, admin: AdminState) -> bool {
-        let mut servers = self.written.iter();
+    fn set_raw_server_admin(&mut self, backend: &str, server: &str, admin: AdminState) -> bool {
+        let mut servers = self.raw_servers.iter();
         let index = servers.position(|candidate| candidate.backend == backend && candidate.name == server);
         let Some(index) = index else {
             return false;
         };
-        let target = &mut Arc::make_mut(&mut self.written)[index];
-        target.asked = Some(admin);
-        raw_servers::put(Arc::make_mut(&mut self.body), target);
-        self.digest = digest(&self.body, &self.maps, &self.given);
+        let target = &mut Arc::make_mut(&mut self.raw_servers)[index];
+        target.admin_override = Some(admin);
+        raw_servers::update_line(Arc::make_mut(&mut self.body), target);
+        self.digest = digest(&self.body, &self.maps, &self.spec_files);
         true
     }
 
     /// Adds a map that the body references.
-    pub(super) fn look_up(&mut self, map: RenderedMap) {
+    pub(super) fn add_map(&mut self, map: RenderedMap) {
         self.maps.push(map);
-        self.digest = digest(&self.body, &self.maps, &self.given);
+        self.digest = digest(&self.body, &self.maps, &self.spec_files);
     }
 
     /// Returns a warning if the spec uses HTTP-01 challenges but no frontend listens on port 80 without TLS.
-    pub fn unheard_issuers(&self) -> Option<Finding> {
+    pub fn acme_listener_warning(&self) -> Option<Diagnostic> {
         /// The port on which ACME CAs validate (RFC 8555, section 8.3).
         const PORT: u16 = 80;
-        let uses_http_challenge = self.maps.iter().any(|map| map.name == acme::MAP);
+        let uses_http_challenge = self.maps.iter().any(|map| map.name == acme::MAP_NAME);
         let can_serve_challenge = |listener: &Listener| listener.port == PORT && !listener.tls;
         let message = format!(
             "ACME HTTP-01 challenges arrive on port {PORT} without TLS, but no frontend listens \
              there: add a bind, unless a proxy in front of this fleet forwards them"
         );
         (uses_http_challenge && !self.listeners.iter().any(can_serve_challenge))
-            .then(|| Finding::new("certificates", message))
+            .then(|| Diagnostic::new("certificates", message))
     }
 
     /// Attaches the spec's files. Those that cannot be updated at runtime become part of the reload signature.
-    pub(super) fn take(&mut self, spec_files: Vec<GivenFile>) {
+    pub(super) fn set_spec_files(&mut self, spec_files: Vec<RenderedSpecFile>) {
         let startup_files = spec_files.iter().filter(|file| file.usage().is_none());
         self.reload_signature
-            .add(startup_files.map(|file| (file.name(), file.digest())));
+            .add_files(startup_files.map(|file| (file.name(), file.digest())));
         self.digest = digest(&self.body, &self.maps, &spec_files);
-        self.given = spec_files;
+        self.spec_files = spec_files;
     }
 
     /// Comments out the master-worker keywords, for an agent that manages the HAProxy process itself.
-    pub fn without_master(&mut self) {
-        let is_match = |words: &[&str]| words.first().is_some_and(|word| MASTER.contains(word));
-        self.leave_out(&MASTER, is_match, LEFT_TO_AGENT);
+    pub fn disable_master_worker(&mut self) {
+        let is_match = |words: &[&str]| words.first().is_some_and(|word| MASTER_WORKER_KEYWORDS.contains(word));
+        self.comment_out(&MASTER_WORKER_KEYWORDS, is_match, MASTER_WORKER_COMMENT);
     }
 
     /// Comments out `option idle-close-on-response` for an HAProxy that does not support it. Clients on keep-alive
     /// connections may then lose a request during a reload.
-    pub fn without_idle_close(&mut self) {
+    pub fn disable_idle_close(&mut self) {
         let is_match = |words: &[&str]| words.join(" ").trim_start_matches("no ") == IDLE_CLOSE;
-        self.leave_out(&[IDLE_CLOSE], is_match, "    # not known to this HAProxy:");
+        self.comment_out(&[IDLE_CLOSE], is_match, "    # not known to this HAProxy:");
     }
 
     /// Comments out the lines that satisfy `is_match` by prepending `prefix`, which preserves line numbers. Every such
@@ -272,8 +272,8 @@ impl Rendered {
     /// The released prefixes must not be reworded, because they are part of the digest. After an upgrade, an unchanged
     /// digest is what prevents a reload if the previous release computed the [`ReloadSignature`] differently, as 0.2.0
     /// did for templates and `haproxy_cfg`.
-    fn leave_out(&mut self, keywords: &[&str], is_match: impl Fn(&[&str]) -> bool, prefix: &str) {
-        let may_occur = |text: &&str| text.split(' ').all(|word| self.frame.contains(word));
+    fn comment_out(&mut self, keywords: &[&str], is_match: impl Fn(&[&str]) -> bool, prefix: &str) {
+        let may_occur = |text: &&str| text.split(' ').all(|word| self.body_without_servers.contains(word));
         if !keywords.iter().any(may_occur) {
             return;
         }
@@ -285,25 +285,25 @@ impl Rendered {
                 false => format!("{line}\n"),
             });
         self.body = Arc::new(lines.collect());
-        self.digest = digest(&self.body, &self.maps, &self.given);
+        self.digest = digest(&self.body, &self.maps, &self.spec_files);
     }
 
     /// Returns a warning for each line that [`Self::disable_master_worker`] commented out.
-    pub fn left_to_agent(&self) -> Vec<Finding> {
+    pub fn master_worker_warnings(&self) -> Vec<Diagnostic> {
         let lines = self.body.lines().enumerate();
         let warnings = lines.filter_map(|(index, line)| {
-            let directive = line.strip_prefix(LEFT_TO_AGENT)?.trim();
+            let directive = line.strip_prefix(MASTER_WORKER_COMMENT)?.trim();
             let message = format!(
                 "{directive} is ignored: it applies when HAProxy runs as a service, but here the agent \
                  starts and supervises HAProxy"
             );
-            Some(Finding::new(self.origin(index + 1)?, message))
+            Some(Diagnostic::new(self.origin(index + 1)?, message))
         });
         warnings.collect()
     }
 
     /// Returns the fleet certificates that the configuration references.
-    pub fn certificates(&self) -> &[HeldCertificate] {
+    pub fn certificates(&self) -> &[InstalledCertificate] {
         &self.certificates
     }
 
@@ -313,8 +313,8 @@ impl Rendered {
     }
 
     /// Returns a copy that uses the current version of each certificate in `installed`. The paths do not change.
-    pub fn with_certificates(&self, installed: &Held) -> Self {
-        let newest = |previous: &HeldCertificate| installed.get(previous.name()).unwrap_or(previous).clone();
+    pub fn with_certificates(&self, installed: &InstalledCertificates) -> Self {
+        let newest = |previous: &InstalledCertificate| installed.get(previous.name()).unwrap_or(previous).clone();
         Self {
             certificates: self.certificates.iter().map(newest).collect(),
             ..self.clone()
@@ -323,11 +323,11 @@ impl Rendered {
 
     /// Returns how long connections to a server that was removed from `backend` may stay open: the backend's
     /// `drain_timeout`, or else the spec's `hard_stop_after`.
-    pub fn patience(&self, backend: &str) -> Duration {
+    pub fn drain_timeout(&self, backend: &str) -> Duration {
         let mut backends = self.backends.iter();
         let backend = backends.find(|candidate| candidate.name == backend);
-        let timeout = backend.and_then(|backend| backend.patience);
-        timeout.unwrap_or(self.patience)
+        let timeout = backend.and_then(|backend| backend.drain_timeout);
+        timeout.unwrap_or(self.default_drain_timeout)
     }
 
     pub fn reload_signature(&self) -> &ReloadSignature {
@@ -358,54 +358,54 @@ impl Rendered {
         if !body.ends_with('\n') {
             body.push('\n');
         }
-        let (changeable_backends, server_lines) = changeable_servers::find(&body);
+        let (changeable_backends, server_lines) = text_servers::find(&body);
         let others = body.lines().enumerate();
         let others = others.filter(|(index, _)| !server_lines.contains(index));
         // Normalise whitespace, so that reformatting does not cause a reload.
-        let others = others.map(|(_, line)| without_blanks(line));
+        let others = others.map(|(_, line)| normalize_whitespace(line));
         let others = others.filter(|line| !line.is_empty());
         let signature_text: String = others.map(|line| line + "\n").collect();
-        let built = Built {
+        let built = BuiltConfig {
             origins: vec![Origin::Path(origin.to_owned()); body.lines().count()],
-            frame: body.clone(),
+            text_without_servers: body.clone(),
             text: body,
-            shape: signature_text,
-            names: Names::default(),
+            signature_text,
+            file_registry: FileRegistry::default(),
         };
         Self {
-            changeable_backends,
-            ..Self::from_built(built, Vec::new(), Beside::default())
+            text_backends: changeable_backends,
+            ..Self::from_built(built, Vec::new(), AuxFiles::default())
         }
     }
 
-    pub(super) fn from_built(built: Built, backends: Vec<RenderedBackend>, aux_files: Beside) -> Self {
-        let Beside {
+    pub(super) fn from_built(built: BuiltConfig, backends: Vec<RenderedBackend>, aux_files: AuxFiles) -> Self {
+        let AuxFiles {
             maps,
             files,
             certificate_lists,
-            counting,
+            block_counting_frontends: counting,
         } = aux_files;
         Self {
-            changeable_backends: ChangeableBackends::new(),
-            written: Arc::new(match raw_servers::may_be_in(&built.frame) {
+            text_backends: TextBackends::new(),
+            raw_servers: Arc::new(match raw_servers::may_define_servers(&built.text_without_servers) {
                 true => raw_servers::in_text(&built.text, &built.origins),
                 false => Vec::new(),
             }),
             origins: Arc::new(built.origins),
-            listeners: listener::in_text(&built.frame),
-            frame: Arc::new(built.frame),
+            listeners: listener::in_text(&built.text_without_servers),
+            body_without_servers: Arc::new(built.text_without_servers),
             backends: Arc::new(backends),
             frontend_limits: BTreeMap::new(),
             shared_rates: Vec::new(),
-            patience: process::HARD_STOP_AFTER.duration(),
-            reload_signature: ReloadSignature::of(&built.shape),
+            default_drain_timeout: global_defaults::HARD_STOP_AFTER.duration(),
+            reload_signature: ReloadSignature::from_text(&built.signature_text),
             certificates: Vec::new(),
             digest: digest(&built.text, &maps, &[]),
             maps,
-            files,
-            given: Vec::new(),
+            aux_files: files,
+            spec_files: Vec::new(),
             certificate_lists,
-            counting,
+            block_counting_frontends: counting,
             body: Arc::new(built.text),
         }
     }

@@ -5,13 +5,13 @@ use hafleet_model::spec::{LogFormat, Mode, RequestLog};
 use super::lines::Lines;
 
 /// The JSON log format for mode http. Client-controlled values are escaped.
-const REQUEST: &str = r#"log-format '{"time":"%[date,utime(%Y-%m-%dT%H:%M:%SZ)]","client":"%ci","method":"%HM","host":"%[var(txn.hafleet_log_host),json(utf8s)]","path":"%[var(txn.hafleet_log_path),json(utf8s)]","status":%ST,"bytes":%B,"ms":%Ta,"frontend":"%f","backend":"%b","server":"%s","state":"%ts","tls":"%sslv","referer":"%[var(txn.hafleet_log_referer),json(utf8s)]","user_agent":"%[var(txn.hafleet_log_agent),json(utf8s)]"}'"#;
+const JSON_HTTP_FORMAT: &str = r#"log-format '{"time":"%[date,utime(%Y-%m-%dT%H:%M:%SZ)]","client":"%ci","method":"%HM","host":"%[var(txn.hafleet_log_host),json(utf8s)]","path":"%[var(txn.hafleet_log_path),json(utf8s)]","status":%ST,"bytes":%B,"ms":%Ta,"frontend":"%f","backend":"%b","server":"%s","state":"%ts","tls":"%sslv","referer":"%[var(txn.hafleet_log_referer),json(utf8s)]","user_agent":"%[var(txn.hafleet_log_agent),json(utf8s)]"}'"#;
 
 /// The JSON log format for mode tcp.
-const CONNECTION: &str = r#"log-format '{"time":"%[date,utime(%Y-%m-%dT%H:%M:%SZ)]","client":"%ci","bytes":%B,"ms":%Tt,"frontend":"%f","backend":"%b","server":"%s","state":"%ts"}'"#;
+const JSON_TCP_FORMAT: &str = r#"log-format '{"time":"%[date,utime(%Y-%m-%dT%H:%M:%SZ)]","client":"%ci","bytes":%B,"ms":%Tt,"frontend":"%f","backend":"%b","server":"%s","state":"%ts"}'"#;
 
 /// Writes the log target and format. They replace any logging that is inherited from `defaults`.
-pub(super) fn log(lines: &mut Lines, path: &str, mode: Mode, log: &RequestLog) {
+pub(super) fn write_log(lines: &mut Lines, path: &str, mode: Mode, log: &RequestLog) {
     let path = format!("{path}.log");
     lines.line(&path, "no log").end();
     match &log.target {
@@ -19,14 +19,14 @@ pub(super) fn log(lines: &mut Lines, path: &str, mode: Mode, log: &RequestLog) {
         Some(target) => lines
             .line(&path, "log")
             .word(target)
-            .fixed("len 8192")
+            .literal("len 8192")
             .word(&log.facility)
             .end(),
         None => lines.line(&path, "log global").end(),
     }
     let format = match (log.format, mode) {
-        (LogFormat::Json, Mode::Http) => REQUEST,
-        (LogFormat::Json, Mode::Tcp) => CONNECTION,
+        (LogFormat::Json, Mode::Http) => JSON_HTTP_FORMAT,
+        (LogFormat::Json, Mode::Tcp) => JSON_TCP_FORMAT,
         (LogFormat::Clf, _) => "option httplog clf",
         (LogFormat::Haproxy, Mode::Http) => "option httplog",
         (LogFormat::Haproxy, Mode::Tcp) => "option tcplog",

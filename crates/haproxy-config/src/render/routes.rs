@@ -14,14 +14,14 @@
 //! The last case can multiply entries. Beyond [`MAX_ENTRIES`], the routes are rendered as one rule each.
 //!
 //! If a route strips its prefix, the map value is the backend's name followed by the prefix length, such as `api/4`
-//! (see [`super::strip`]).
+//! (see [`super::state_strip`]).
 
 use std::borrow::Cow;
 use std::collections::{BTreeMap, BTreeSet};
 
 use hafleet_model::spec::Route;
 
-use super::condition::{HostPattern, normal_host, normal_prefix};
+use super::condition::{HostPattern, normalize_host, normalize_prefix};
 use super::strip;
 
 /// The most map entries that a frontend's routes may compile to.
@@ -54,23 +54,23 @@ impl RenderedMap {
 
 /// Returns the index of the first route that sends a request for `host` and `path` to `backend`. Only routes that match
 /// on nothing but host and path are considered.
-pub fn deciding_route(routes: &[Route], host: &str, path: &str, backend: &str) -> Option<usize> {
-    let HostPattern::Exact(host) = normal_host(host) else {
+pub fn find_matching_route(routes: &[Route], host: &str, path: &str, backend: &str) -> Option<usize> {
+    let HostPattern::Exact(host) = normalize_host(host) else {
         return None;
     };
     routes.iter().position(|route| {
-        route.backend == backend && route.is_plain() && matches(route, &host, path)
+        route.backend == backend && route.matches_only_host_and_path() && matches(route, &host, path)
     })
 }
 
 /// Returns whether `route` matches `path` and the normalised `host`.
 fn matches(route: &Route, host: &str, path: &str) -> bool {
-    let matches_host = match route.host.as_deref().map(normal_host) {
+    let matches_host = match route.host.as_deref().map(normalize_host) {
         None => true,
         Some(HostPattern::Exact(name)) => name == host,
-        Some(HostPattern::Below(suffix)) => host.ends_with(&suffix),
+        Some(HostPattern::Suffix(suffix)) => host.ends_with(&suffix),
     };
-    let prefix = route.path_prefix.as_deref().map(normal_prefix);
+    let prefix = route.path_prefix.as_deref().map(normalize_prefix);
     matches_host && prefix.is_none_or(|prefix| format!("{path}/").starts_with(&prefix))
 }
 
@@ -79,13 +79,13 @@ fn matches(route: &Route, host: &str, path: &str) -> bool {
 struct Rule<'a> {
     host: Option<HostPattern>,
     prefix: String,
-    /// The map value; see [`strip::target`].
+    /// The map value; see [`state_strip::target`].
     target: Cow<'a, str>,
 }
 
 /// Compiles `routes` into the path, wildcard and host maps of frontend `name`. `run` is the 0-based index of this run
 /// of consecutive map routes. Returns `None` if the maps would be too large.
-pub(super) fn maps(name: &str, run: usize, routes: &[Route]) -> Option<[RenderedMap; 3]> {
+pub(super) fn build_maps(name: &str, run: usize, routes: &[Route]) -> Option<[RenderedMap; 3]> {
     let tables = compile(routes, MAX_ENTRIES)?;
     let build_map = |kind: &str, entries, is_ordered| RenderedMap {
         name: match run {
@@ -114,11 +114,11 @@ fn compile(routes: &[Route], max_entries: usize) -> Option<Tables> {
     let rules: Vec<_> = routes
         .iter()
         .map(|route| Rule {
-            host: route.host.as_deref().map(normal_host),
+            host: route.host.as_deref().map(normalize_host),
             prefix: route
                 .path_prefix
                 .as_deref()
-                .map_or("/".to_owned(), normal_prefix),
+                .map_or("/".to_owned(), normalize_prefix),
             target: strip::target(route),
         })
         .collect();
@@ -127,7 +127,7 @@ fn compile(routes: &[Route], max_entries: usize) -> Option<Tables> {
     for (index, rule) in rules.iter().enumerate() {
         match &rule.host {
             Some(HostPattern::Exact(host)) => rules_by_host.entry(host).or_default().push(index),
-            Some(HostPattern::Below(suffix)) => {
+            Some(HostPattern::Suffix(suffix)) => {
                 suffixes.insert(suffix.as_str());
                 general.push(index);
             }
@@ -137,14 +137,14 @@ fn compile(routes: &[Route], max_entries: usize) -> Option<Tables> {
     let mut tables = Tables::default();
     for (host, host_rules) in &rules_by_host {
         let matching = general.iter().filter(|index| match &rules[**index].host {
-            Some(HostPattern::Below(suffix)) => host.ends_with(suffix),
+            Some(HostPattern::Suffix(suffix)) => host.ends_with(suffix),
             _ => true,
         });
         let mut candidates: Vec<_> = matching.chain(host_rules).copied().collect();
         candidates.sort_unstable();
         let is_own = |rule: &Rule<'_>| matches!(rule.host, Some(HostPattern::Exact(_)));
         let previous_len = tables.paths.len();
-        table(&rules, &candidates, is_own, host, &mut tables.paths);
+        append_group_table(&rules, &candidates, is_own, host, &mut tables.paths);
         if tables.paths.len() > previous_len {
             tables.hosts.push(((*host).to_owned(), (*host).to_owned()));
         }
@@ -154,12 +154,12 @@ fn compile(routes: &[Route], max_entries: usize) -> Option<Tables> {
     }
     for suffix in &suffixes {
         let matching = general.iter().filter(|index| match &rules[**index].host {
-            Some(HostPattern::Below(other)) => suffix.ends_with(other.as_str()),
+            Some(HostPattern::Suffix(other)) => suffix.ends_with(other.as_str()),
             _ => true,
         });
         let candidates: Vec<_> = matching.copied().collect();
         let group = format!("*{suffix}");
-        table(
+        append_group_table(
             &rules,
             &candidates,
             |rule| rule.host.is_some(),
@@ -172,7 +172,7 @@ fn compile(routes: &[Route], max_entries: usize) -> Option<Tables> {
         }
     }
     general.retain(|index| rules[*index].host.is_none());
-    table(&rules, &general, |_| true, "", &mut tables.paths);
+    append_group_table(&rules, &general, |_| true, "", &mut tables.paths);
     tables.paths.sort_unstable();
     // The longest suffix must match first.
     let by_length = |(suffix, _): &(String, String)| (usize::MAX - suffix.len(), suffix.clone());
@@ -182,7 +182,7 @@ fn compile(routes: &[Route], max_entries: usize) -> Option<Tables> {
 
 /// Appends the table of one group to `entries`. `candidates` are the rules that match the group, in spec order. The
 /// table gets the group's own rules, and each rule that precedes and overlaps an included one.
-fn table(
+fn append_group_table(
     rules: &[Rule<'_>],
     candidates: &[usize],
     is_own: impl Fn(&Rule<'_>) -> bool,

@@ -12,13 +12,13 @@ fn route(host: Option<&str>, prefix: Option<&str>, backend: &str) -> Route {
 }
 
 /// Returns the target of the first matching route, which is the behaviour that the spec defines.
-fn first(routes: &[Route], host: &str, path: &str) -> Option<String> {
+fn first_match(routes: &[Route], host: &str, path: &str) -> Option<String> {
     let matching = routes.iter().find(|route| matches(route, host, path));
     matching.map(|route| strip::target(route).into_owned())
 }
 
 /// Returns the target that HAProxy would find in the maps.
-fn looked_up(tables: &Tables, host: &str, path: &str) -> Option<String> {
+fn map_lookup(tables: &Tables, host: &str, path: &str) -> Option<String> {
     let longest = |group: &str| {
         let key = format!("{group}{path}/");
         let matching = tables
@@ -70,7 +70,7 @@ fn earlier_general_route_keeps_precedence() {
         route(Some("a.com"), None, "a"),
     ];
     let tables = compile(&routes, 100).unwrap();
-    let target = looked_up(&tables, "a.com", "/.well-known/x");
+    let target = map_lookup(&tables, "a.com", "/.well-known/x");
     assert_eq!(target.as_deref(), Some("acme"));
     assert_eq!(tables.paths.len(), 3);
     assert!(compile(&routes, 2).is_none(), "the entry limit is enforced");
@@ -84,7 +84,7 @@ fn map_value_includes_the_strip_length() {
     };
     let routes = [stripped("/api/"), stripped("/")];
     let tables = compile(&routes, 100).unwrap();
-    let target = |path| looked_up(&tables, "a.com", path);
+    let target = |path| map_lookup(&tables, "a.com", path);
     assert_eq!(target("/api/x").as_deref(), Some("api/4"));
     assert_eq!(target("/x").as_deref(), Some("api"), "nothing to strip");
 }
@@ -109,7 +109,7 @@ proptest! {
         let tables = compile(&routes, 1000).unwrap();
         for host in ["a.b.c", "b.c", "x.b.c", "y.x.b.c", "a.c", "q.c", "other", ""] {
             for path in ["/", "/p", "/p/", "/p/q", "/p/q/r/s", "/pq", "/z/p", "/n"] {
-                let (expected, actual) = (first(&routes, host, path), looked_up(&tables, host, path));
+                let (expected, actual) = (first_match(&routes, host, path), map_lookup(&tables, host, path));
                 prop_assert_eq!(&actual, &expected, "{} {} {:?}", host, path, tables);
             }
         }

@@ -1,6 +1,6 @@
 //! Renders a frontend's `use_backend` rules in spec order.
 //!
-//! Routes that match only on host and path become map lookups ([`super::routes`]), and can be added and removed at
+//! Routes that match only on host and path become map lookups ([`super::write_routes`]), and can be added and removed at
 //! runtime. Other routes become one rule each. Runs of either kind keep their position, so the first matching route
 //! wins.
 
@@ -8,130 +8,130 @@ use std::collections::BTreeSet;
 
 use hafleet_model::spec::{Frontend, Mode, Route, ShareBy};
 
-use super::beside::Beside;
-use super::condition::{Condition, HostPattern, normal_host, remember_host_for_routes};
-use super::frontend::Place;
+use super::aux_files::AuxFiles;
+use super::condition::{Condition, HostPattern, normalize_host, append_host_capture};
+use super::frontend::FrontendContext;
 use super::lines::{Line, Lines};
-use super::lists::{Lists, Side};
+use super::lists::{FrontendMaps, ListMembership};
 use super::routes::{self, RenderedMap};
-use super::{expect_name, strip};
+use super::{validate_name, strip};
 
 /// Writes the routes of `frontend`, whose spec path is `path`.
-pub(super) fn routes(
+pub(super) fn write_routes(
     lines: &mut Lines,
     path: &str,
     frontend: &Frontend,
-    context: Place<'_>,
-    lists: &mut Lists<'_>,
-    aux_files: &mut Beside,
+    context: FrontendContext<'_>,
+    lists: &mut FrontendMaps<'_>,
+    aux_files: &mut AuxFiles,
 ) {
     let path = format!("{path}.routes");
     for (index, route) in frontend.routes.iter().enumerate() {
         let origin = format!("{path}[{index}]");
-        expect_name(lines, &format!("{origin}.backend"), &route.backend);
+        validate_name(lines, &format!("{origin}.backend"), &route.backend);
         let (host, prefix) = (route.host.as_deref(), route.path_prefix.as_deref());
         Condition::new(lines, &origin, host, prefix);
         if strip::length(route).is_some() && !context.backends.contains(route.backend.as_str()) {
             let message = "a prefix can only be stripped for a structured backend: define the backend under `backends`";
-            lines.fault(&format!("{origin}.strip_prefix"), message);
+            lines.report_error(&format!("{origin}.strip_prefix"), message);
         }
     }
-    let sni_fetches = Names::of(frontend);
+    let sni_fetches = SniFetches::for_frontend(frontend);
     sni_fetches.wait_for_hello(lines, &path, frontend);
     let (mut first, mut map_runs) = (0, 0);
     for routes in frontend
         .routes
-        .chunk_by(|a, b| a.is_plain() == b.is_plain())
+        .chunk_by(|a, b| a.matches_only_host_and_path() == b.matches_only_host_and_path())
     {
-        let run = Run {
+        let run = RouteRun {
             path: &path,
             first,
             routes,
         };
         first += routes.len();
-        let is_plain = routes.iter().all(Route::is_plain) && frontend.mode == Mode::Http;
+        let is_plain = routes.iter().all(Route::matches_only_host_and_path) && frontend.mode == Mode::Http;
         let maps = match is_plain {
-            true => routes::maps(&frontend.name, map_runs, routes),
+            true => routes::build_maps(&frontend.name, map_runs, routes),
             false => None,
         };
         match maps {
             Some(maps) => {
                 map_runs += 1;
-                run.look_up(lines, &maps, context.backends);
+                run.write_as_lookups(lines, &maps, context.backends);
                 aux_files.maps.extend(maps);
             }
-            None => run.rules(lines, frontend.mode, &sni_fetches, lists),
+            None => run.write_as_rules(lines, frontend.mode, &sni_fetches, lists),
         }
     }
 }
 
 /// Consecutive routes that are rendered in the same way.
 #[derive(Clone, Copy)]
-struct Run<'a> {
+struct RouteRun<'a> {
     path: &'a str,
     /// The index of the first route among all routes of the frontend.
     first: usize,
     routes: &'a [Route],
 }
 
-impl<'a> Run<'a> {
-    fn placed(self) -> impl Iterator<Item = (usize, &'a Route)> {
+impl<'a> RouteRun<'a> {
+    fn indexed(self) -> impl Iterator<Item = (usize, &'a Route)> {
         (self.first..).zip(self.routes)
     }
 
     /// Writes the routes as lookups in `maps`.
-    fn look_up(self, lines: &mut Lines, maps: &[RenderedMap; 3], backends: &BTreeSet<&str>) {
+    fn write_as_lookups(self, lines: &mut Lines, maps: &[RenderedMap; 3], backends: &BTreeSet<&str>) {
         // HAProxy does not validate backend names in maps. These never-matching rules make it check the backends that
         // are not structured.
         let raw_targets = self
-            .placed()
+            .indexed()
             .filter(|(_, route)| !backends.contains(route.backend.as_str()));
         let mut raw_targets: Vec<_> = raw_targets.collect();
         raw_targets.dedup_by_key(|(_, route)| &route.backend);
         for (index, route) in raw_targets {
             let line = lines.line(&format!("{}[{index}]", self.path), "use_backend");
-            line.word(&route.backend).fixed("if FALSE").end();
+            line.word(&route.backend).literal("if FALSE").end();
         }
         let mut routes = self.routes.iter();
         let is_stripping = routes.any(|route| strip::length(route).is_some());
-        look_up(lines, self.path, maps, is_stripping);
+        write_map_lookups(lines, self.path, maps, is_stripping);
     }
 
     /// Writes one rule per route.
-    fn rules(self, lines: &mut Lines, mode: Mode, sni_fetches: &Names, lists: &mut Lists<'_>) {
+    fn write_as_rules(self, lines: &mut Lines, mode: Mode, sni_fetches: &SniFetches, lists: &mut FrontendMaps<'_>) {
         let has_host = self.routes.iter().any(|route| route.host.is_some());
-        let is_plain = self.routes.iter().all(Route::is_plain);
+        let is_plain = self.routes.iter().all(Route::matches_only_host_and_path);
         if let (Mode::Http, true, Some(first)) = (mode, has_host || is_plain, self.routes.first()) {
             let line = lines.line(self.path, "use_backend").word(&first.backend);
-            remember_host_for_routes(line.fixed("if"))
-                .fixed("FALSE")
+            append_host_capture(line.literal("if"))
+                .literal("FALSE")
                 .end();
         }
-        for (index, route) in self.placed() {
+        for (index, route) in self.indexed() {
             let path = format!("{}[{index}]", self.path);
             let clients = (!route.networks.is_empty())
-                .then(|| lists.keep(&format!("route:{index}"), &route.networks));
+                .then(|| lists.add_networks(&format!("route:{index}"), &route.networks));
             let fetches: &[&'static str] = match &route.sni {
                 Some(_) => &sni_fetches.0,
                 None => &["if"],
             };
             for fetch in fetches {
                 let line = lines.line(&path, "use_backend").word(&route.backend);
-                let line = line.flag("if", !route.is_always());
+                let line = line.flag("if", !route.is_unconditional());
                 let line = match &route.sni {
-                    Some(name) => asks_for(line, fetch, name),
+                    Some(name) => append_sni_condition(line, fetch, name),
                     None => line,
                 };
-                let line = request(line, &path, route);
+                let line = append_request_conditions(line, &path, route);
                 let line = match &clients {
-                    Some(clients) => clients.ask(line, Side::In),
+                    Some(clients) => clients.append_condition(line, ListMembership::In),
                     None => line,
                 };
                 let line = match route.share {
-                    Some(percent) => share(line, index, percent, route.share_by, lists),
+                    Some(percent) => append_percentage(line, index, percent, route.share_by, lists),
                     None => line,
                 };
-                strip::note(line, route).end();
+                strip::append_target_variable(line, route).end();
             }
         }
     }
@@ -139,13 +139,13 @@ impl<'a> Run<'a> {
 
 /// Appends the host, path, method, header and query conditions of `route`. Header and parameter names appear inside
 /// expressions, so they are validated rather than quoted.
-fn request<'l>(line: Line<'l>, path: &str, route: &Route) -> Line<'l> {
-    let line = Condition::known(route.host.as_deref(), route.path_prefix.as_deref()).append(line);
+fn append_request_conditions<'l>(line: Line<'l>, path: &str, route: &Route) -> Line<'l> {
+    let line = Condition::unchecked(route.host.as_deref(), route.path_prefix.as_deref()).append(line);
     let line = match route.methods.as_slice() {
         [] => line,
         methods => {
-            let line = line.fixed("{ method --");
-            methods.iter().fold(line, Line::pattern).fixed("}")
+            let line = line.literal("{ method --");
+            methods.iter().fold(line, Line::pattern).literal("}")
         }
     };
     let headers = route.headers.iter();
@@ -155,50 +155,50 @@ fn request<'l>(line: Line<'l>, path: &str, route: &Route) -> Line<'l> {
     headers
         .chain(query)
         .fold(line, |line, (field, fetch, convert, name, value)| {
-            let line = line.expect_name(&format!("{path}.{field}"), name);
-            let line = line.fixed("{");
+            let line = line.validate_name(&format!("{path}.{field}"), name);
+            let line = line.literal("{");
             match value {
                 Some(value) => {
                     let line = line.word(format!("{fetch}({name}){convert}"));
-                    line.fixed("-m str --").pattern(value).fixed("}")
+                    line.literal("-m str --").pattern(value).literal("}")
                 }
-                None => line.word(format!("{fetch}({name})")).fixed("-m found }"),
+                None => line.word(format!("{fetch}({name})")).literal("-m found }"),
             }
         })
 }
 
 /// Appends a condition that matches `percent` of the requests. Each route samples independently.
-fn share<'l>(
+fn append_percentage<'l>(
     line: Line<'l>,
     index: usize,
     percent: u8,
     by: ShareBy,
-    lists: &mut Lists<'_>,
+    lists: &mut FrontendMaps<'_>,
 ) -> Line<'l> {
     let sample = match by {
         ShareBy::Request => "rand(100),set-var(txn.hafleet_drawn)".to_owned(),
         ShareBy::Address => format!("src,xxh32({index}),mod(100),set-var(txn.hafleet_drawn)"),
     };
-    let line = line.fixed("{").word(sample).fixed("-m found } {");
+    let line = line.literal("{").word(sample).literal("-m found } {");
     let key = format!("share:{index}");
     lists
-        .number(line, &key, percent, ",sub(txn.hafleet_drawn)")
-        .fixed("gt 0 }")
+        .append_number(line, &key, percent, ",sub(txn.hafleet_drawn)")
+        .literal("gt 0 }")
 }
 
 /// The SNI sample fetches that a frontend needs: one for binds that terminate TLS, and one for TLS passthrough.
-struct Names(Vec<&'static str>);
+struct SniFetches(Vec<&'static str>);
 
-impl Names {
-    const DECRYPTED: &'static str = "{ ssl_fc_sni,lower";
-    const PASSED_ON: &'static str = "{ req.ssl_sni,lower";
+impl SniFetches {
+    const TERMINATED: &'static str = "{ ssl_fc_sni,lower";
+    const PASSTHROUGH: &'static str = "{ req.ssl_sni,lower";
 
-    fn of(frontend: &Frontend) -> Self {
+    fn for_frontend(frontend: &Frontend) -> Self {
         let has_bind = |is_tls: bool| {
             let mut binds = frontend.binds.iter();
             binds.any(|bind| bind.tls.is_some() == is_tls)
         };
-        let both = [(true, Self::DECRYPTED), (false, Self::PASSED_ON)];
+        let both = [(true, Self::TERMINATED), (false, Self::PASSTHROUGH)];
         let needed = both.into_iter().filter(|(is_tls, _)| has_bind(*is_tls));
         Self(needed.map(|(_, fetch)| fetch).collect())
     }
@@ -206,7 +206,7 @@ impl Names {
     /// Writes the rules that wait for the TLS ClientHello, if a passthrough bind routes by SNI.
     fn wait_for_hello(&self, lines: &mut Lines, path: &str, frontend: &Frontend) {
         let routes_by_sni = frontend.routes.iter().any(|route| route.sni.is_some());
-        if routes_by_sni && self.0.contains(&Self::PASSED_ON) {
+        if routes_by_sni && self.0.contains(&Self::PASSTHROUGH) {
             lines.line(path, "tcp-request inspect-delay 5s").end();
             let line = "tcp-request content accept if { req.ssl_hello_type 1 }";
             lines.line(path, line).end();
@@ -214,22 +214,22 @@ impl Names {
     }
 }
 
-fn asks_for<'l>(line: Line<'l>, fetch: &'static str, name: &str) -> Line<'l> {
-    let line = line.fixed(fetch);
-    match normal_host(name) {
-        HostPattern::Exact(name) => line.fixed("-m str --").word(name),
-        HostPattern::Below(suffix) => line.fixed("-m end --").word(suffix),
+fn append_sni_condition<'l>(line: Line<'l>, fetch: &'static str, name: &str) -> Line<'l> {
+    let line = line.literal(fetch);
+    match normalize_host(name) {
+        HostPattern::Exact(name) => line.literal("-m str --").word(name),
+        HostPattern::Suffix(suffix) => line.literal("-m end --").word(suffix),
     }
-    .fixed("}")
+    .literal("}")
 }
 
 /// Writes the three lookups: by host name, by wildcard, and for any host. Each selects a group, and then the longest
 /// prefix in it.
-fn look_up(lines: &mut Lines, path: &str, maps: &[RenderedMap; 3], is_stripping: bool) {
+fn write_map_lookups(lines: &mut Lines, path: &str, maps: &[RenderedMap; 3], is_stripping: bool) {
     let [paths, wildcards, hosts] = maps.each_ref().map(RenderedMap::file_name);
-    let end_lookup = |line: Line<'_>| line.fixed("-m found }").end();
+    let end_lookup = |line: Line<'_>| line.literal("-m found }").end();
     let end_with_path_lookup = |line: Line<'_>| {
-        end_lookup(line.fixed("-m found } {").map_lookup(
+        end_lookup(line.literal("-m found } {").map_lookup(
             "var(txn.hafleet_route),map_beg(",
             &paths,
             "),set-var(txn.hafleet_backend)",
@@ -241,20 +241,20 @@ fn look_up(lines: &mut Lines, path: &str, maps: &[RenderedMap; 3], is_stripping:
     };
     let line = lines
         .line(path, use_backend)
-        .fixed("{ path,concat(/),set-var(txn.hafleet_path) -m found }");
-    let line = remember_host_for_routes(line).fixed("{").map_lookup(
+        .literal("{ path,concat(/),set-var(txn.hafleet_path) -m found }");
+    let line = append_host_capture(line).literal("{").map_lookup(
         "var(txn.hafleet_host),map_str(",
         &hosts,
         "),concat(,txn.hafleet_path),set-var(txn.hafleet_route)",
     );
     end_with_path_lookup(line);
-    let line = lines.line(path, use_backend).fixed("{").map_lookup(
+    let line = lines.line(path, use_backend).literal("{").map_lookup(
         "var(txn.hafleet_host),map_end(",
         &wildcards,
         "),concat(,txn.hafleet_path),set-var(txn.hafleet_route)",
     );
     end_with_path_lookup(line);
-    let line = lines.line(path, use_backend).fixed("{").map_lookup(
+    let line = lines.line(path, use_backend).literal("{").map_lookup(
         "var(txn.hafleet_path),map_beg(",
         &paths,
         "),set-var(txn.hafleet_backend)",

@@ -10,19 +10,19 @@ use hafleet_model::spec::{
     HealthCheck, HealthCheckType, Mode, Proto, Server, ServerLimit, ServerTls, TimeSpan,
 };
 
-use super::given::Purpose;
+use super::spec_files::FilePurpose;
 use super::lines::{Line, Lines, ServerLine};
-use super::server_keys::KnownBy;
-use super::{AutomaticSni, expect_name};
+use super::server_keys::ServerHashKey;
+use super::{AutomaticSni, validate_name};
 use crate::render::AdminState;
 use crate::text::{is_host_name, is_name, split};
 
 /// Checks a TLS server in plaintext.
-const IN_CLEAR_TEXT: &str = "no-check-ssl";
+const NO_CHECK_SSL: &str = "no-check-ssl";
 /// Resolves a host name at startup. If that fails, the server stays down but HAProxy still starts.
-const LOOKED_UP: &str = "init-addr last,libc,none";
+const INIT_ADDR: &str = "init-addr last,libc,none";
 /// Disables automatic SNI for traffic and health checks.
-const WITHOUT_NAME: &str = "no-sni-auto no-check-sni-auto";
+const NO_AUTO_SNI: &str = "no-sni-auto no-check-sni-auto";
 
 /// A structured server as it was rendered, for comparison with the running process.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -37,17 +37,17 @@ pub struct RenderedServer {
     pub weight: u16,
     /// Whether hafleet can set the weight through the Runtime API. It cannot with static algorithms (Configuration
     /// Manual, section 4.2, `balance`), or if an agent check may have set it.
-    pub is_weight_ours: bool,
+    pub can_set_weight: bool,
     /// The operator's override; `ready` by default.
     pub admin: AdminState,
     /// The options that cannot change at runtime, in HAProxy syntax. This is everything except the IP address, port,
     /// weight, `maxconn`, admin state and `check_options`.
-    pub form: Arc<str>,
+    pub fixed_options: Arc<str>,
     /// Whether the server has a health check.
     pub is_checked: bool,
     /// The health check options, if the Runtime API can enable and disable the check. Otherwise they are part of
     /// `fixed_options`.
-    pub check: Arc<str>,
+    pub check_options: Arc<str>,
     /// The health check port, if it differs from `port`.
     pub check_port: Option<u16>,
     pub maxconn: Option<u32>,
@@ -56,7 +56,7 @@ pub struct RenderedServer {
     /// Whether the Runtime API can add and remove the server, in HAProxy versions with dynamic servers.
     pub is_dynamic: bool,
     /// Whether `add server` rejects [`NO_AUTO_SNI`].
-    is_named_in_file_only: bool,
+    is_auto_sni_file_only: bool,
     /// The server's definition in the spec.
     pub(super) source: Arc<Server>,
     pub(super) line: ServerLine,
@@ -64,7 +64,7 @@ pub struct RenderedServer {
 
 impl RenderedServer {
     /// Returns whether HAProxy connects to the server over TLS.
-    pub fn is_served_by_tls(&self) -> bool {
+    pub fn uses_tls(&self) -> bool {
         self.source.tls.is_some()
     }
 
@@ -76,35 +76,35 @@ impl RenderedServer {
 
     /// Returns the arguments of `add server` that follow the server's name (Management Guide, section 9.3), or `None`
     /// if the server is not dynamic. That command neither resolves host names nor expands [`super::MAPS_DIR_VAR`].
-    pub fn words(&self) -> Option<Vec<String>> {
+    pub fn args(&self) -> Option<Vec<String>> {
         if !self.is_dynamic {
             return None;
         }
-        let mut options = split(&self.form);
+        let mut options = split(&self.fixed_options);
         let endpoint = match self.address {
             Some(address) => SocketAddr::new(address, self.port).to_string(),
             None => {
-                options.drain(..=LOOKED_UP.split(' ').count());
+                options.drain(..=INIT_ADDR.split(' ').count());
                 format!("{}:{}", self.source.address, self.port)
             }
         };
         let mut words = vec![endpoint, "weight".to_owned(), self.weight.to_string()];
         words.extend(options.into_iter().filter(|word| {
-            !(self.is_named_in_file_only && WITHOUT_NAME.split(' ').any(|keyword| keyword == word))
+            !(self.is_auto_sni_file_only && NO_AUTO_SNI.split(' ').any(|keyword| keyword == word))
         }));
         if let Some(maxconn) = self.maxconn {
             words.extend(["maxconn".to_owned(), maxconn.to_string()]);
         }
-        words.extend(split(&self.check));
+        words.extend(split(&self.check_options));
         // A server that is added at runtime checks in plaintext by default, and `add server` rejects this keyword.
-        words.retain(|word| word != IN_CLEAR_TEXT);
+        words.retain(|word| word != NO_CHECK_SSL);
         Some(words)
     }
 }
 
 /// The backend settings that affect how its servers are rendered.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(super) struct Traits {
+pub(super) struct ServerSettings {
     pub(super) backend: Arc<str>,
     pub(super) mode: Mode,
     pub(super) proto: Option<Proto>,
@@ -112,26 +112,26 @@ pub(super) struct Traits {
     pub(super) health_check: Option<HealthCheck>,
     pub(super) has_cookie: bool,
     /// Set if the backend uses consistent hashing.
-    pub(super) known_by: Option<KnownBy>,
-    pub(super) is_weight_ours: bool,
+    pub(super) hash_key: Option<ServerHashKey>,
+    pub(super) can_set_weight: bool,
     pub(super) is_dynamic: bool,
     /// Whether health checks can be enabled and disabled at runtime.
-    pub(super) is_check_apart: bool,
+    pub(super) can_toggle_checks: bool,
     /// The spec files that servers use as CA files.
-    pub(super) authorities: Arc<BTreeSet<String>>,
+    pub(super) ca_files: Arc<BTreeSet<String>>,
 }
 
 /// Renders `server`, whose spec path is `path`, with an explicit `id` if one is given. Strings that equal those of
 /// `neighbour` are shared with it.
-pub(super) fn server(
+pub(super) fn render_server(
     lines: &mut Lines,
     path: &str,
     (server, id): (&Arc<Server>, Option<u32>),
-    settings: &Traits,
+    settings: &ServerSettings,
     node: &NodeContext,
     neighbour: Option<&RenderedServer>,
 ) -> RenderedServer {
-    expect_name(lines, &format!("{path}.name"), &server.name);
+    validate_name(lines, &format!("{path}.name"), &server.name);
     let port = server.port;
     let address: Option<IpAddr> = server.address.parse().ok();
     let socket = server.socket();
@@ -140,24 +140,24 @@ pub(super) fn server(
             "{:?} is neither an IP address nor a host name",
             server.address
         );
-        lines.fault(&format!("{path}.address"), message);
+        lines.report_error(&format!("{path}.address"), message);
     }
     if let Some(name) = server.tls.as_ref().and_then(|tls| tls.server_name.as_ref()) {
-        expect_name(lines, &format!("{path}.tls.server_name"), name);
+        validate_name(lines, &format!("{path}.tls.server_name"), name);
     }
     let line = lines.line(path, "server").word(&server.name);
     let name_end = line.text().len();
     let line = match (address, socket) {
-        (Some(address), _) => line.changeable(SocketAddr::new(address, port)).id(),
+        (Some(address), _) => line.runtime_value(SocketAddr::new(address, port)).id_slot(),
         (None, Some(socket)) => line.word(format!("unix@{socket}")),
         (None, None) => line
             .word(format!("{}:{port}", server.address))
-            .fixed(LOOKED_UP),
+            .literal(INIT_ADDR),
     };
     let address_end = line.text().len();
-    let line = line.fixed("weight");
-    let line = if settings.is_weight_ours {
-        line.changeable(server.weight)
+    let line = line.literal("weight");
+    let line = if settings.can_set_weight {
+        line.runtime_value(server.weight)
     } else {
         line.word(server.weight)
     };
@@ -166,12 +166,12 @@ pub(super) fn server(
         .option("id", id)
         .flag(
             "hash-key addr-port",
-            settings.known_by == Some(KnownBy::Address),
+            settings.hash_key == Some(ServerHashKey::Address),
         )
         .flag("backup", server.backup);
-    let maxconn = server.maxconn.map(ServerLimit::share);
+    let maxconn = server.maxconn.map(ServerLimit::per_node);
     let maxconn_start = line.text().len();
-    let line = line.apart(true).option("maxconn", maxconn).apart(false);
+    let line = line.outside_signature(true).option("maxconn", maxconn).outside_signature(false);
     let maxconn_end = line.text().len();
     let line = line
         .flag("send-proxy", server.send_proxy)
@@ -183,19 +183,19 @@ pub(super) fn server(
     let line = line.option("slowstart", slow_start);
     let line = line.option("cookie", settings.has_cookie.then_some(&server.name));
     let line = match &server.tls {
-        Some(tls) => server_tls(line, tls, settings, node),
+        Some(tls) => append_tls_options(line, tls, settings, node),
         None => line,
     };
     let line = match (settings.proto, &server.tls) {
-        (Some(Proto::H2), Some(_)) => line.fixed("alpn h2"),
-        (Some(Proto::H2), None) => line.fixed("proto h2"),
+        (Some(Proto::H2), Some(_)) => line.literal("alpn h2"),
+        (Some(Proto::H2), None) => line.literal("proto h2"),
         (None, _) => line,
     };
     let check_start = line.text().len();
     let line = match check {
         Some(check) => {
-            let line = line.apart(settings.is_check_apart);
-            checked(line, check, server, settings.proto)
+            let line = line.outside_signature(settings.can_toggle_checks);
+            append_check_options(line, check, server, settings.proto)
         }
         None => line,
     };
@@ -207,7 +207,7 @@ pub(super) fn server(
     let parts = [address_range, weight_end..maxconn_start, maxconn_end..text.len()];
     let options = parts.map(|part| text.get(part).unwrap_or_default());
     let options = options.concat();
-    let check_options = text.get(check_start..).filter(|_| settings.is_check_apart);
+    let check_options = text.get(check_start..).filter(|_| settings.can_toggle_checks);
     let check_options = check_options.unwrap_or_default();
     let fixed_options = options.strip_suffix(check_options).unwrap_or(&options);
     let is_dynamic = settings.is_dynamic && socket.is_none();
@@ -217,23 +217,23 @@ pub(super) fn server(
         address,
         port,
         weight: server.weight,
-        is_weight_ours: settings.is_weight_ours,
+        can_set_weight: settings.can_set_weight,
         admin: AdminState::Ready,
-        form: shared(fixed_options.trim_start(), neighbour.map(|server| &server.form)),
+        fixed_options: intern(fixed_options.trim_start(), neighbour.map(|server| &server.fixed_options)),
         is_checked: check.is_some(),
-        check: shared(check_options.trim_start(), neighbour.map(|server| &server.check)),
+        check_options: intern(check_options.trim_start(), neighbour.map(|server| &server.check_options)),
         check_port: check.and_then(|check| check.port),
         maxconn,
         slow_start: slow_start.map(TimeSpan::duration),
         is_dynamic,
-        is_named_in_file_only: settings.automatic_sni == AutomaticSni::InFile,
+        is_auto_sni_file_only: settings.automatic_sni == AutomaticSni::ConfigFileOnly,
         source: Arc::clone(server),
-        line: line.of_server(is_dynamic),
+        line: line.into_server_line(is_dynamic),
     }
 }
 
 /// Returns `existing` if it equals `text`, and a new allocation otherwise.
-fn shared(text: &str, existing: Option<&Arc<str>>) -> Arc<str> {
+fn intern(text: &str, existing: Option<&Arc<str>>) -> Arc<str> {
     match existing.filter(|existing| &***existing == text) {
         Some(existing) => Arc::clone(existing),
         None => text.into(),
@@ -245,7 +245,7 @@ fn shared(text: &str, existing: Option<&Arc<str>>) -> Arc<str> {
 /// They are repeated on each server, because servers that are added at runtime do not inherit `default-server`. Nor do
 /// such servers infer `check-ssl` from `ssl`, so it is explicit too (Configuration Manual, section 5.2, `check`). As in
 /// HAProxy, a separate check port is checked in plaintext unless the check enables TLS.
-fn checked<'l>(
+fn append_check_options<'l>(
     line: Line<'l>,
     check: &HealthCheck,
     server: &Server,
@@ -256,60 +256,60 @@ fn checked<'l>(
     let tls = server.tls.as_ref().filter(|_| checks_over_tls);
     let sends_proxy = server.send_proxy || server.send_proxy_v2;
     let line = line
-        .fixed("check inter")
+        .literal("check inter")
         .word(check.interval)
-        .fixed("rise")
+        .literal("rise")
         .word(check.rise)
-        .fixed("fall")
+        .literal("fall")
         .word(check.fall)
         .option("port", check.port)
         .flag("check-ssl", checks_over_tls)
         // A plaintext server has no CA setting with which to verify its certificate.
         .flag("verify none", checks_over_tls && tls.is_none())
-        .flag(IN_CLEAR_TEXT, is_tls_by_default && !checks_over_tls)
-        .option("check-sni", tls.and_then(asked_name))
+        .flag(NO_CHECK_SSL, is_tls_by_default && !checks_over_tls)
+        .option("check-sni", tls.and_then(sni_name))
         // A server that is added at runtime does not infer `check-send-proxy` either.
         .flag("check-send-proxy", sends_proxy && check.port.is_none());
     let is_http = check.check_type == HealthCheckType::Http;
     match (proto.filter(|_| is_http), &server.tls, check.port) {
         (None, _, _) | (Some(_), Some(_), Some(_)) => line,
         (Some(Proto::H2), Some(_), None) if !checks_over_tls => line,
-        (Some(Proto::H2), Some(_), None) => line.fixed("check-alpn h2"),
-        (Some(Proto::H2), None, None) => line.fixed("check-proto h2"),
+        (Some(Proto::H2), Some(_), None) => line.literal("check-alpn h2"),
+        (Some(Proto::H2), None, None) => line.literal("check-proto h2"),
         // Assume that a dedicated check port speaks HTTP/1.
-        (Some(Proto::H2), None, Some(_)) => line.fixed("check-proto h1"),
+        (Some(Proto::H2), None, Some(_)) => line.literal("check-proto h1"),
     }
 }
 
 /// Appends the TLS options. Without a `server_name`, no SNI is sent, in every HAProxy version.
-fn server_tls<'l>(
+fn append_tls_options<'l>(
     line: Line<'l>,
     tls: &ServerTls,
-    settings: &Traits,
+    settings: &ServerSettings,
     node: &NodeContext,
 ) -> Line<'l> {
-    let line = line.fixed("ssl");
+    let line = line.literal("ssl");
     let line = match (tls.verify, &tls.ca) {
-        (false, _) => line.fixed("verify none"),
-        (true, None) => line.fixed("verify required ca-file @system-ca"),
+        (false, _) => line.literal("verify none"),
+        (true, None) => line.literal("verify required ca-file @system-ca"),
         (true, Some(file)) => {
-            let line = line.fixed("verify required ca-file");
+            let line = line.literal("verify required ca-file");
             let local_path = format!("{}/{file}", node.certificate_dir);
-            line.file(file, Purpose::Once, local_path)
+            line.file(file, FilePurpose::StaticData, local_path)
         }
     };
-    let Some(name) = asked_name(tls) else {
+    let Some(name) = sni_name(tls) else {
         return match settings.automatic_sni {
             AutomaticSni::Never => line,
-            AutomaticSni::InFile | AutomaticSni::Always => line.fixed(WITHOUT_NAME),
+            AutomaticSni::ConfigFileOnly | AutomaticSni::Always => line.literal(NO_AUTO_SNI),
         };
     };
-    line.fixed("sni")
+    line.literal("sni")
         .word(format!("str({name})"))
         .option("verifyhost", tls.verify.then_some(name))
 }
 
 /// Returns the SNI to send, if it is a valid name.
-fn asked_name(tls: &ServerTls) -> Option<&str> {
+fn sni_name(tls: &ServerTls) -> Option<&str> {
     tls.server_name.as_deref().filter(|name| is_name(name))
 }

@@ -13,7 +13,7 @@ use crate::version::Version;
 
 /// The property by which HAProxy places a server on the hash ring.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
-pub enum KnownBy {
+pub enum ServerHashKey {
     /// The server's ID, which is the only choice up to HAProxy 2.9.
     #[default]
     Id,
@@ -21,8 +21,8 @@ pub enum KnownBy {
     Address,
 }
 
-impl KnownBy {
-    pub(super) fn of(version: Version) -> Self {
+impl ServerHashKey {
+    pub(super) fn for_version(version: Version) -> Self {
         match version.major.cmp(&3) {
             Ordering::Less => Self::Id,
             Ordering::Equal | Ordering::Greater => Self::Address,
@@ -34,12 +34,12 @@ impl KnownBy {
 const MAX_ID: u32 = 0xf_ffff;
 
 /// Derives an ID for each server from its address and port. On a collision, the later server gets the next free ID.
-pub(super) fn ids(servers: &[Arc<Server>]) -> Vec<u32> {
+pub(super) fn derive_server_ids(servers: &[Arc<Server>]) -> Vec<u32> {
     let preferred_id = |server: &Server| {
         let address = server.address.parse::<IpAddr>();
         let address = address.map_or_else(|_| server.address.clone(), |ip| ip.to_string());
         let digest = Digest::of(format!("{address} {}", server.port).as_bytes());
-        digest.number() % MAX_ID + 1
+        digest.prefix_u32() % MAX_ID + 1
     };
     let mut candidates: Vec<_> = servers
         .iter()

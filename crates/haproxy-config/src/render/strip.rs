@@ -41,22 +41,22 @@ pub(super) fn lengths(frontends: &[Frontend]) -> BTreeMap<&str, BTreeSet<usize>>
 }
 
 /// Appends a final condition that sets the variable for a route that is rendered as a rule, as a map lookup would.
-pub(super) fn note<'l>(line: Line<'l>, route: &Route) -> Line<'l> {
+pub(super) fn append_target_variable<'l>(line: Line<'l>, route: &Route) -> Line<'l> {
     if length(route).is_none() {
         return line;
     }
     let expression = format!("str({}),set-var(txn.hafleet_backend)", target(route));
-    line.fixed("{").word(expression).fixed("-m found }")
+    line.literal("{").word(expression).literal("-m found }")
 }
 
 /// Writes the backend rules for one prefix length: `/api` becomes `/`, and `/api/x` becomes `/x`.
-pub(super) fn take_off(lines: &mut Lines, path: &str, length: usize) {
+pub(super) fn write_rules(lines: &mut Lines, path: &str, length: usize) {
     let end_with_condition = |line: Line<'_>, lengths: String| {
-        line.fixed("if { var(txn.hafleet_backend),word(2,/) -m str")
+        line.literal("if { var(txn.hafleet_backend),word(2,/) -m str")
             .word(length)
-            .fixed("} { path -m len")
+            .literal("} { path -m len")
             .word(lengths)
-            .fixed("}")
+            .literal("}")
             .end();
     };
     let exact_rule = lines.line(path, "http-request set-path /");

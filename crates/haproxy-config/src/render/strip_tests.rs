@@ -31,7 +31,7 @@ fn strip_length_ignores_trailing_slashes() {
 fn rule_sets_the_same_variable_as_a_map_lookup() {
     let mut lines = Lines::default();
     let line = lines.line("", "use_backend api if TRUE");
-    note(line, &route(Some("/api"), true)).end();
+    append_target_variable(line, &route(Some("/api"), true)).end();
     let text = lines.finish().unwrap().text;
     let condition = "{ str(api/4),set-var(txn.hafleet_backend) -m found }";
     assert_eq!(text.trim(), format!("use_backend api if TRUE {condition}"));

@@ -14,12 +14,12 @@
 
 use hafleet_model::Spec;
 use hafleet_model::report::NodeContext;
-use hafleet_model::spec::{Finding, Findings};
+use hafleet_model::spec::{Diagnostic, Diagnostics};
 use serde_json::json;
 
-use super::acme::ANSWER_TO_ISSUERS;
-use super::early::REFUSAL_OF_BLOCKED;
-use crate::certificates::Held;
+use super::acme::ACME_CHALLENGE_RULES;
+use super::early_rules::BLOCKLIST_DENY_RULES;
+use crate::certificates::InstalledCertificates;
 use crate::template::TemplateEngine;
 use crate::template::{CertificateFiles, Template, TemplateError};
 
@@ -31,9 +31,9 @@ pub(super) fn expand(
     source: &str,
     spec: &Spec,
     node: &NodeContext,
-    certificates: &Held,
+    certificates: &InstalledCertificates,
     engine: &dyn TemplateEngine,
-) -> Result<String, Findings> {
+) -> Result<String, Diagnostics> {
     let fleet_paths = certificates.iter();
     let fleet_paths = fleet_paths.map(|certificate| (certificate.name().to_string(), certificate.path().to_owned()));
     let template = Template {
@@ -51,8 +51,8 @@ pub(super) fn expand(
             "frontends": spec.frontends,
             "backends": spec.backends,
             "vars": spec.vars,
-            "acme": ANSWER_TO_ISSUERS.join("\n"),
-            "blocks": REFUSAL_OF_BLOCKED[0],
+            "acme": ACME_CHALLENGE_RULES.join("\n"),
+            "blocks": BLOCKLIST_DENY_RULES[0],
         }),
         certificates: Some(CertificateFiles {
             fleet: fleet_paths.collect(),
@@ -61,13 +61,13 @@ pub(super) fn expand(
     };
     template
         .expand(engine)
-        .map_err(|error| finding(error).into())
+        .map_err(|error| to_diagnostic(error).into())
 }
 
-fn finding(error: TemplateError) -> Finding {
+fn to_diagnostic(error: TemplateError) -> Diagnostic {
     let message = match error.line {
         Some(line) => format!("line {line} of the template: {}", error.message),
         None => error.message,
     };
-    Finding::new("template", message)
+    Diagnostic::new("template", message)
 }

@@ -10,7 +10,7 @@ use super::tests::{node, structure};
 use super::*;
 use crate::fixture::InProcess;
 
-const ASKING: &str = r"
+const SPEC: &str = r"
 version: 1
 frontends:
 - name: web
@@ -36,7 +36,7 @@ backends:
 ";
 
 /// Sets the text field number `field` to `value`.
-fn put(spec: &mut Spec, field: usize, value: &str) {
+fn set_field(spec: &mut Spec, field: usize, value: &str) {
     let value = || value.to_owned();
     let single_entry = |name: String, value: String| BTreeMap::from([(name, value)]);
     let [web, tls]: &mut [Frontend; 2] = spec.frontends.as_mut_slice().try_into().unwrap();
@@ -87,7 +87,7 @@ fn put(spec: &mut Spec, field: usize, value: &str) {
 }
 
 /// Counts the words of each rule that are outside anonymous ACLs. A brace closes an ACL even if it is quoted.
-fn outside(rendered: &Rendered) -> Vec<usize> {
+fn words_outside_acls(rendered: &RenderedConfig) -> Vec<usize> {
     let rules = rendered.body().lines().filter(|line| line.contains(" if "));
     let count = |line: &str| {
         let mut is_inside = false;
@@ -109,16 +109,16 @@ proptest! {
     #![proptest_config(ProptestConfig::with_cases(2000))]
     #[test]
     fn no_value_changes_more_than_its_word(field in 0..32_usize, value in r#"\PC{0,12}|.{0,6}|[a-z{}'\"\\$%# ;|-]{1,9}"#) {
-        static PLAIN: LazyLock<Spec> = LazyLock::new(|| load(ASKING).unwrap().spec);
+        static PLAIN: LazyLock<Spec> = LazyLock::new(|| load(SPEC).unwrap().spec);
         let (mut plain, mut spec) = (PLAIN.clone(), PLAIN.clone());
-        put(&mut plain, field, "x");
-        put(&mut spec, field, &value);
+        set_field(&mut plain, field, "x");
+        set_field(&mut spec, field, &value);
         if let Ok(config) = render(&spec, &node(), &InProcess) {
             let expected = render(&plain, &node(), &InProcess).unwrap();
             prop_assert_eq!(structure(&config), structure(&expected), "{}", config.body());
             // Values that precede the condition may legitimately be a brace.
             let precedes_condition = [3, 8, 9, 10, 11, 13, 14, 15, 19].contains(&field);
-            prop_assert!(precedes_condition || outside(&config) == outside(&expected), "{}", config.body());
+            prop_assert!(precedes_condition || words_outside_acls(&config) == words_outside_acls(&expected), "{}", config.body());
         }
     }
 }

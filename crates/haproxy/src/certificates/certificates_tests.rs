@@ -5,7 +5,7 @@ use hafleet_model::spec::load;
 
 use super::*;
 use crate::fixture::node;
-use crate::render::{Machine, render_with};
+use crate::render::{HaproxyPlatform, render_with};
 use crate::sandbox::Sandbox;
 
 fn certificate(name: &str, pem: &str) -> FleetCertificate {
@@ -16,12 +16,12 @@ fn certificate(name: &str, pem: &str) -> FleetCertificate {
     }
 }
 
-fn rendered(certificates: &Certificates, spec: &str) -> Rendered {
+fn render_spec(certificates: &Certificates, spec: &str) -> RenderedConfig {
     let loaded = load(spec).unwrap();
     render_with(
         &loaded.spec,
         &node(),
-        Machine::default(),
+        HaproxyPlatform::default(),
         &certificates.held(),
         &Sandbox::none(),
         None,
@@ -35,7 +35,7 @@ fn spec(names: &str) -> String {
     )
 }
 
-fn names_used(rendered: &Rendered) -> Vec<&str> {
+fn names_used(rendered: &RenderedConfig) -> Vec<&str> {
     let used = rendered.certificates().iter();
     used.map(|held| held.name().as_str()).collect()
 }
@@ -45,12 +45,12 @@ fn binds_prefer_fleet_certificates() {
     let home = tempfile::tempdir().unwrap();
     let certificates = Certificates::open(&home.path().join("certificates")).unwrap();
     certificates
-        .hold(vec![
+        .store(vec![
             certificate("www.pem", "one"),
             certificate("www", "two"),
         ])
         .unwrap();
-    let rendered = rendered(&certificates, &spec("www.pem, other.pem"));
+    let rendered = render_spec(&certificates, &spec("www.pem, other.pem"));
     let dir = home.path().join("certificates");
     let line = format!("crt {}/www.pem crt /certs/other.pem", dir.display());
     assert!(rendered.body().contains(&line), "{}", rendered.body());
@@ -62,17 +62,17 @@ fn certificate_dir_that_needs_quoting_is_recognised() {
     let home = tempfile::tempdir().unwrap();
     let awkward_dir = home.path().join("it's a dir");
     let certificates = Certificates::open(&awkward_dir.join("certificates")).unwrap();
-    certificates.hold(vec![certificate("a", "one")]).unwrap();
-    assert_eq!(names_used(&rendered(&certificates, &spec("a"))), ["a"]);
+    certificates.store(vec![certificate("a", "one")]).unwrap();
+    assert_eq!(names_used(&render_spec(&certificates, &spec("a"))), ["a"]);
 }
 
 #[test]
 fn templates_can_refer_to_fleet_certificates() {
     let home = tempfile::tempdir().unwrap();
     let certificates = Certificates::open(&home.path().join("certificates")).unwrap();
-    certificates.hold(vec![certificate("a", "one")]).unwrap();
+    certificates.store(vec![certificate("a", "one")]).unwrap();
     let text = "version: 1\ntemplate: |\n  bind :1 ssl crt {{ certificate('a') }} crt {{ certificate('b') }}\n";
-    let rendered = rendered(&certificates, text);
+    let rendered = render_spec(&certificates, text);
     assert!(
         rendered.body().contains("/certificates/a crt /certs/b"),
         "{}",
@@ -86,20 +86,20 @@ fn certificate_files_are_private_and_removed_when_unused() {
     let home = tempfile::tempdir().unwrap();
     let certificates = Certificates::open(&home.path().join("certificates")).unwrap();
     let both = vec![certificate("a", "one"), certificate("b", "two")];
-    assert!(certificates.hold(both.clone()).unwrap());
-    assert!(!certificates.hold(both).unwrap());
+    assert!(certificates.store(both.clone()).unwrap());
+    assert!(!certificates.store(both).unwrap());
     let dir = home.path().join("certificates");
     let mode = |path: &Path| fs::metadata(path).unwrap().permissions().mode() & 0o777;
     assert_eq!((mode(&dir), mode(&dir.join("a"))), (0o700, 0o600));
 
-    let before = rendered(&certificates, &spec("a"));
-    assert!(certificates.hold(vec![certificate("b", "two")]).unwrap());
+    let before = render_spec(&certificates, &spec("a"));
+    assert!(certificates.store(vec![certificate("b", "two")]).unwrap());
     certificates.sweep(&before);
     assert!(
         dir.join("a").exists(),
         "the running configuration still uses the file"
     );
-    certificates.sweep(&rendered(&certificates, &spec("x")));
+    certificates.sweep(&render_spec(&certificates, &spec("x")));
     assert!(!dir.join("a").exists() && dir.join("b").exists());
 
     fs::write(dir.join(".candidate-x.pem"), "one").unwrap();
@@ -116,9 +116,9 @@ fn modified_or_removed_certificate_file_is_restored() {
         |path: &Path| fs::write(path, "x"),
         |path: &Path| fs::remove_file(path),
     ] {
-        certificates.hold(vec![certificate("a", "one")]).unwrap();
+        certificates.store(vec![certificate("a", "one")]).unwrap();
         tamper(&path).unwrap();
-        certificates.hold(vec![certificate("a", "one")]).unwrap();
+        certificates.store(vec![certificate("a", "one")]).unwrap();
         assert_eq!(fs::read_to_string(&path).unwrap(), "one");
     }
 }
@@ -128,13 +128,13 @@ fn previous_certificate_dir_is_removed_when_unused() {
     let home = tempfile::tempdir().unwrap();
     let (previous_dir, dir) = (home.path().join("disk"), home.path().join("memory"));
     let before = Certificates::open(&previous_dir).unwrap();
-    before.hold(vec![certificate("a", "one")]).unwrap();
-    let running = rendered(&before, &spec("a"));
+    before.store(vec![certificate("a", "one")]).unwrap();
+    let running = render_spec(&before, &spec("a"));
 
-    let certificates = Certificates::open_instead_of(previous_dir.clone(), &dir).unwrap();
-    certificates.hold(vec![certificate("a", "one")]).unwrap();
+    let certificates = Certificates::open_replacing(previous_dir.clone(), &dir).unwrap();
+    certificates.store(vec![certificate("a", "one")]).unwrap();
     certificates.sweep(&running);
     assert!(previous_dir.join("a").exists(), "the running configuration still uses the file");
-    certificates.sweep(&rendered(&certificates, &spec("a")));
+    certificates.sweep(&render_spec(&certificates, &spec("a")));
     assert!(!previous_dir.exists() && dir.join("a").exists());
 }

@@ -18,14 +18,14 @@ use hafleet_model::spec::CertificateOrder;
 use hafleet_model::{Digest, with_causes};
 use parking_lot::{Mutex, RwLock};
 
-use crate::files::{self, FileError, Stamp};
-use crate::render::Rendered;
+use crate::files::{self, FileError, FileFingerprint};
+use crate::render::RenderedConfig;
 
-pub(crate) use hafleet_haproxy_config::certificates::Held;
-pub use hafleet_haproxy_config::certificates::{FleetCertificate, HeldCertificate};
+pub(crate) use hafleet_haproxy_config::certificates::InstalledCertificates;
+pub use hafleet_haproxy_config::certificates::{FleetCertificate, InstalledCertificate};
 
 /// How long a placeholder file is kept after a proposed spec last needed it, so that the spec can be checked.
-const AWAITED: Duration = Duration::from_secs(60);
+const PLACEHOLDER_TTL: Duration = Duration::from_secs(60);
 
 /// The fleet certificates stored on a node. Clones are cheap and share their state.
 #[derive(Debug, Clone)]
@@ -37,38 +37,38 @@ pub struct Certificates {
 struct Shared {
     dir: PathBuf,
     /// The previously configured directory, if it still exists.
-    former: Option<PathBuf>,
-    held: RwLock<Arc<Held>>,
+    previous_dir: Option<PathBuf>,
+    held: RwLock<Arc<InstalledCertificates>>,
     /// The PEM and SHA-1 of the placeholder for certificates that are ordered but not yet issued.
-    stand_in: OnceLock<(Confidential, String)>,
+    placeholder: OnceLock<(Confidential, String)>,
     /// Serializes changes to the files.
-    writing: Mutex<Written>,
+    file_state: Mutex<FileState>,
 }
 
 /// The cached state of the certificate files.
 #[derive(Debug)]
-struct Written {
+struct FileState {
     /// The content digest and metadata of each file, by path. A file with unchanged metadata is not read again.
-    files: BTreeMap<String, (Digest, Stamp)>,
+    files: BTreeMap<String, (Digest, FileFingerprint)>,
     /// Whether the directory may contain files that no current certificate uses.
-    has_others: bool,
+    may_have_stale_files: bool,
     /// When each placeholder file was last needed, by path.
-    awaited: BTreeMap<String, Instant>,
+    placeholders_needed_at: BTreeMap<String, Instant>,
 }
 
-impl Written {
-    fn nothing() -> Mutex<Self> {
+impl FileState {
+    fn empty() -> Mutex<Self> {
         Mutex::new(Self {
             files: BTreeMap::new(),
-            has_others: true,
-            awaited: BTreeMap::new(),
+            may_have_stale_files: true,
+            placeholders_needed_at: BTreeMap::new(),
         })
     }
 
     /// Writes the file of `certificate` unless it already has the right content.
-    fn put(&mut self, certificate: &HeldCertificate) -> Result<(), FileError> {
+    fn ensure_written(&mut self, certificate: &InstalledCertificate) -> Result<(), FileError> {
         let path = Path::new(certificate.path());
-        let stamp = || fs::metadata(path).ok().map(|metadata| Stamp::of(&metadata));
+        let stamp = || fs::metadata(path).ok().map(|metadata| FileFingerprint::from_metadata(&metadata));
         let cached = self.files.get(certificate.path());
         if stamp().is_some_and(|stamp| cached == Some(&(certificate.digest(), stamp))) {
             return Ok(());
@@ -89,14 +89,14 @@ impl Certificates {
     /// Opens `dir`, creating it if necessary, and makes it accessible only to the agent's user. The store starts empty.
     pub(crate) fn open(dir: &Path) -> Result<Self, FileError> {
         let dir = dir.to_owned();
-        let result = file::make_private_directory(&dir);
+        let result = file::create_private_dir(&dir);
         result.map_err(FileError::io("restricting access to", &dir))?;
         remove_candidates(&dir);
         let shared = Shared {
-            held: RwLock::new(Arc::new(Held::nothing_in(&dir))),
-            stand_in: OnceLock::new(),
-            writing: Written::nothing(),
-            former: None,
+            held: RwLock::new(Arc::new(InstalledCertificates::empty_in(&dir))),
+            placeholder: OnceLock::new(),
+            file_state: FileState::empty(),
+            previous_dir: None,
             dir,
         };
         Ok(Self {
@@ -105,17 +105,17 @@ impl Certificates {
     }
 
     /// Like [`Self::open`], but also removes `previous_dir` once HAProxy no longer needs it.
-    pub(crate) fn open_instead_of(previous_dir: PathBuf, dir: &Path) -> Result<Self, FileError> {
+    pub(crate) fn open_replacing(previous_dir: PathBuf, dir: &Path) -> Result<Self, FileError> {
         let opened = Self::open(dir)?;
         if previous_dir == dir || !previous_dir.is_dir() {
             return Ok(opened);
         }
         let shared = Shared {
             dir: opened.shared.dir.clone(),
-            former: Some(previous_dir),
+            previous_dir: Some(previous_dir),
             held: RwLock::new(opened.held()),
-            stand_in: OnceLock::new(),
-            writing: Written::nothing(),
+            placeholder: OnceLock::new(),
+            file_state: FileState::empty(),
         };
         Ok(Self {
             shared: Arc::new(shared),
@@ -129,22 +129,22 @@ impl Certificates {
     ///
     /// # Errors
     /// Fails if a file cannot be written. Binds then still resolve to the previous certificates.
-    pub fn hold(&self, certificates: Vec<FleetCertificate>) -> Result<bool, FileError> {
-        let mut file_state = self.shared.writing.lock();
+    pub fn store(&self, certificates: Vec<FleetCertificate>) -> Result<bool, FileError> {
+        let mut file_state = self.shared.file_state.lock();
         let before = self.held();
-        let held = before.with(certificates);
-        let is_new = |certificate: &&HeldCertificate| !before.has(certificate);
+        let held = before.replaced_with(certificates);
+        let is_new = |certificate: &&InstalledCertificate| !before.contains(certificate);
         if held == *before {
             // Use the idle case to restore files that were modified or removed externally.
-            held.iter().try_for_each(|held| file_state.put(held))?;
+            held.iter().try_for_each(|held| file_state.ensure_written(held))?;
             return Ok(false);
         }
         held.iter()
             .filter(is_new)
-            .try_for_each(|held| file_state.put(held))?;
+            .try_for_each(|held| file_state.ensure_written(held))?;
         if before.iter().any(|before| !held.has_file(before.path())) {
             file_state.files.retain(|path, _| held.has_file(path));
-            file_state.has_others = true;
+            file_state.may_have_stale_files = true;
         }
         *self.shared.held.write() = Arc::new(held);
         Ok(true)
@@ -152,28 +152,28 @@ impl Certificates {
 
     /// Sets the ACME account key thumbprint with which HAProxy responds to HTTP-01 challenges. It takes effect with the
     /// next configuration.
-    pub fn prove_by(&self, thumbprint: Option<&str>) {
-        let _guard = self.shared.writing.lock();
+    pub fn set_acme_thumbprint(&self, thumbprint: Option<&str>) {
+        let _guard = self.shared.file_state.lock();
         let held = self.held();
         if held.thumbprint() != thumbprint {
-            let held = Held::clone(&held).proving_by(thumbprint);
+            let held = InstalledCertificates::clone(&held).with_acme_thumbprint(thumbprint);
             *self.shared.held.write() = Arc::new(held);
         }
     }
 
     /// Sets the placeholder for certificates that are ordered but not yet issued. `sha1` is the fingerprint of `pem`.
-    pub fn stand_in(&self, pem: Confidential, sha1: String) {
+    pub fn set_placeholder(&self, pem: Confidential, sha1: String) {
         // Any placeholder will do, so the first one is kept.
-        let _ = self.shared.stand_in.set((pem, sha1));
+        let _ = self.shared.placeholder.set((pem, sha1));
     }
 
     /// Returns the certificates for a spec with `orders`.
     ///
     /// Each ordered certificate that is neither in the fleet nor in `node_dir` gets a placeholder at its final path.
     /// HAProxy can thus load the configuration, and later receives the real certificate without a reload.
-    pub(crate) fn held_for(&self, orders: &[CertificateOrder], node_dir: &str) -> Arc<Held> {
+    pub(crate) fn for_orders(&self, orders: &[CertificateOrder], node_dir: &str) -> Arc<InstalledCertificates> {
         let held = self.held();
-        let Some((pem, sha1)) = self.shared.stand_in.get() else {
+        let Some((pem, sha1)) = self.shared.placeholder.get() else {
             return held;
         };
         let names = orders.iter();
@@ -192,13 +192,13 @@ impl Certificates {
             return held;
         }
         let names: Vec<_> = missing.iter().map(|certificate| certificate.name.clone()).collect();
-        let held = held.and(missing);
-        let mut file_state = self.shared.writing.lock();
-        file_state.has_others = true;
+        let held = held.extended_with(missing);
+        let mut file_state = self.shared.file_state.lock();
+        file_state.may_have_stale_files = true;
         for certificate in names.iter().filter_map(|name| held.get(name)) {
             let path = certificate.path().to_owned();
-            file_state.awaited.insert(path, Instant::now());
-            if let Err(error) = file_state.put(certificate) {
+            file_state.placeholders_needed_at.insert(path, Instant::now());
+            if let Err(error) = file_state.ensure_written(certificate) {
                 tracing::error!(certificate = %certificate.name(), error = %with_causes(&error), "failed to write the placeholder for an ordered certificate");
             }
         }
@@ -206,9 +206,9 @@ impl Certificates {
     }
 
     /// Writes `pem` to a temporary file, so that HAProxy can check it before it is stored.
-    pub(crate) fn lay_out(&self, pem: &Confidential) -> io::Result<tempfile::NamedTempFile> {
+    pub(crate) fn write_candidate(&self, pem: &Confidential) -> io::Result<tempfile::NamedTempFile> {
         let mut file = tempfile::Builder::new()
-            .prefix(CANDIDATE)
+            .prefix(CANDIDATE_PREFIX)
             .suffix(".pem")
             .tempfile_in(&self.shared.dir)?;
         file.write_all(pem.expose().as_ref())?;
@@ -220,39 +220,39 @@ impl Certificates {
     }
 
     /// Maps the `path` of a certificate file in an earlier directory to its path in the current one.
-    pub(crate) fn place_of(&self, path: &Path) -> Option<PathBuf> {
+    pub(crate) fn relocated_path(&self, path: &Path) -> Option<PathBuf> {
         Some(self.shared.dir.join(path.file_name()?))
     }
 
     /// Returns a snapshot of the stored certificates.
-    pub(crate) fn held(&self) -> Arc<Held> {
+    pub(crate) fn held(&self) -> Arc<InstalledCertificates> {
         Arc::clone(&self.shared.held.read())
     }
 
     /// Removes the files of certificates that are neither stored nor used by `applied`, the running configuration. A
     /// failed removal is only logged, because nothing reads the file.
-    pub(crate) fn sweep(&self, applied: &Rendered) {
-        let mut file_state = self.shared.writing.lock();
-        if let Some(previous_dir) = &self.shared.former {
-            remove_former(previous_dir, applied);
+    pub(crate) fn sweep(&self, applied: &RenderedConfig) {
+        let mut file_state = self.shared.file_state.lock();
+        if let Some(previous_dir) = &self.shared.previous_dir {
+            remove_previous_dir(previous_dir, applied);
         }
-        if !file_state.has_others {
+        if !file_state.may_have_stale_files {
             return;
         }
         let held = self.held();
-        file_state.awaited.retain(|_, at| at.elapsed() < AWAITED);
+        file_state.placeholders_needed_at.retain(|_, at| at.elapsed() < PLACEHOLDER_TTL);
         let mut used = applied.certificates().iter();
-        file_state.has_others =
-            !file_state.awaited.is_empty() || used.any(|used| !held.has_file(used.path()));
+        file_state.may_have_stale_files =
+            !file_state.placeholders_needed_at.is_empty() || used.any(|used| !held.has_file(used.path()));
         let used = applied.certificates().iter();
-        let kept: BTreeSet<_> = held.iter().chain(used).map(HeldCertificate::path).collect();
+        let kept: BTreeSet<_> = held.iter().chain(used).map(InstalledCertificate::path).collect();
         let Ok(entries) = fs::read_dir(&self.shared.dir) else {
             return;
         };
         for path in entries.flatten().map(|entry| entry.path()) {
             let is_kept = path
                 .to_str()
-                .is_some_and(|path| kept.contains(path) || file_state.awaited.contains_key(path));
+                .is_some_and(|path| kept.contains(path) || file_state.placeholders_needed_at.contains_key(path));
             if is_kept || is_candidate(&path) {
                 continue;
             }
@@ -267,7 +267,7 @@ impl Certificates {
 }
 
 /// Removes `previous_dir` and its keys, unless the running configuration still refers to it.
-fn remove_former(previous_dir: &Path, applied: &Rendered) {
+fn remove_previous_dir(previous_dir: &Path, applied: &RenderedConfig) {
     let is_referenced = applied.body().contains(&*previous_dir.to_string_lossy());
     if is_referenced || !previous_dir.is_dir() {
         return;
@@ -293,11 +293,11 @@ fn remove_candidates(dir: &Path) {
 
 fn is_candidate(path: &Path) -> bool {
     let name = path.file_name().and_then(|name| name.to_str());
-    name.is_some_and(|name| name.starts_with(CANDIDATE))
+    name.is_some_and(|name| name.starts_with(CANDIDATE_PREFIX))
 }
 
 /// The prefix of temporary files written for a check. Certificate names never start with a dot.
-const CANDIDATE: &str = ".candidate-";
+const CANDIDATE_PREFIX: &str = ".candidate-";
 
 #[cfg(test)]
 mod certificates_tests;

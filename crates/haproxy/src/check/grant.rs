@@ -12,8 +12,8 @@ use std::path::{Path, PathBuf};
 
 use hafleet_identity::Bundle;
 
-use crate::beside;
-use crate::render::{MAPS, Rendered, quote_word};
+use crate::aux_files;
+use crate::render::{MAPS_DIR_VAR, RenderedConfig, quote_word};
 use crate::text::{FileKind, NamedFile, named_files, split};
 
 /// Larger files are maps or lists, and are not searched for private keys.
@@ -29,7 +29,7 @@ pub(crate) struct Grant {
     pub(super) secrets: BTreeSet<PathBuf>,
     pub(super) variables: BTreeSet<String>,
     /// The directory with the configuration's auxiliary files.
-    beside: PathBuf,
+    aux_dir: PathBuf,
     /// The variables that the configuration sets.
     own_variables: BTreeMap<String, String>,
     /// The directories in which HAProxy may look up a relative path.
@@ -38,10 +38,10 @@ pub(crate) struct Grant {
 
 impl Grant {
     /// Collects what the verbatim lines of `rendered` need. HAProxy starts in `directory`.
-    pub(crate) fn new(rendered: &Rendered, aux_dir: &Path, directory: &Path) -> Self {
+    pub(crate) fn new(rendered: &RenderedConfig, aux_dir: &Path, directory: &Path) -> Self {
         let mut grant = Self {
-            beside: aux_dir.to_owned(),
-            own_variables: [(MAPS.to_owned(), aux_dir.display().to_string())].into(),
+            aux_dir: aux_dir.to_owned(),
+            own_variables: [(MAPS_DIR_VAR.to_owned(), aux_dir.display().to_string())].into(),
             bases: vec![directory.to_owned()],
             ..Self::default()
         };
@@ -63,9 +63,9 @@ impl Grant {
     /// Returns the configuration `text` with throwaway files in place of its secrets, and allows its CA files. Line
     /// numbers are preserved.
     pub(super) fn replace_secrets(&mut self, text: &str) -> io::Result<String> {
-        let certificate = self.beside.join("throwaway.pem");
-        let bundle = Bundle::stand_in().map_err(io::Error::other)?;
-        beside::put(&certificate, bundle.pem().expose())?;
+        let certificate = self.aux_dir.join("throwaway.pem");
+        let bundle = Bundle::placeholder().map_err(io::Error::other)?;
+        aux_files::write_transient(&certificate, bundle.pem().expose())?;
         let mut replaced = String::with_capacity(text.len());
         for line in text.lines() {
             replaced.push_str(&self.replace_in_line(line, &certificate)?);
@@ -93,8 +93,8 @@ impl Grant {
                 (FileKind::Certificate, _) => self.hide(file.name).then(|| certificate.to_owned()),
                 (FileKind::CertificateList, _) => self.replace_list(file.name, certificate)?,
                 (_, "tls-ticket-keys") if self.hide(file.name) => {
-                    let keys = self.beside.join("throwaway.keys");
-                    beside::put(&keys, &format!("{}\n", "A".repeat(64)).repeat(3))?;
+                    let keys = self.aux_dir.join("throwaway.keys");
+                    aux_files::write_transient(&keys, &format!("{}\n", "A".repeat(64)).repeat(3))?;
                     Some(keys)
                 }
                 (FileKind::Authority, _) if keyword.starts_with("ca-") || keyword == "crl-file" => {
@@ -122,7 +122,7 @@ impl Grant {
 
     /// Writes a copy of the `crt-list` file `name` that names only `certificate`.
     fn replace_list(&mut self, name: &str, certificate: &Path) -> io::Result<Option<PathBuf>> {
-        let lists = self.existing(name).into_iter();
+        let lists = self.existing_paths(name).into_iter();
         let Some(list) = lists
             .filter_map(|path| fs::read_to_string(path).ok())
             .next()
@@ -145,9 +145,9 @@ impl Grant {
         }
         let digest = hafleet_model::Digest::of(name.as_bytes());
         let path = self
-            .beside
+            .aux_dir
             .join(format!("throwaway-{}.list", digest.short()));
-        beside::put(&path, &copy.replace("ocsp-update on", "ocsp-update off"))?;
+        aux_files::write_transient(&path, &copy.replace("ocsp-update on", "ocsp-update off"))?;
         Ok(Some(path))
     }
 
@@ -166,7 +166,7 @@ impl Grant {
             ["issuers-chain-path", directory] => drop(self.allow(directory)),
             ["lua-prepend-path", pattern, ..] => {
                 let directory = pattern.split('?').next().unwrap_or_default();
-                for directory in self.existing(directory) {
+                for directory in self.existing_paths(directory) {
                     add_modules(&directory, MAX_MODULE_DEPTH, &mut self.files);
                 }
             }
@@ -177,7 +177,7 @@ impl Grant {
     /// Allows the file or directory `name`. Returns false, and hides it, if it contains a private key.
     fn allow(&mut self, name: &str) -> bool {
         let (secret, public): (Vec<_>, Vec<_>) = self
-            .existing(name)
+            .existing_paths(name)
             .into_iter()
             .partition(|path| has_private_key(path));
         let is_public = secret.is_empty();
@@ -189,14 +189,14 @@ impl Grant {
     /// Hides the file, directory or multi-certificate bundle `name`. Returns whether it exists.
     fn hide(&mut self, name: &str) -> bool {
         let names = ["", ".key", ".rsa", ".ecdsa"].map(|suffix| format!("{name}{suffix}"));
-        let paths: Vec<_> = names.iter().flat_map(|name| self.existing(name)).collect();
+        let paths: Vec<_> = names.iter().flat_map(|name| self.existing_paths(name)).collect();
         let exists = !paths.is_empty();
         self.secrets.extend(paths);
         exists
     }
 
     /// Returns the existing paths that `name` can mean, with symbolic links resolved.
-    fn existing(&self, name: &str) -> BTreeSet<PathBuf> {
+    fn existing_paths(&self, name: &str) -> BTreeSet<PathBuf> {
         let name = self.expand(name);
         let bases = self.bases.iter().filter(|_| !name.is_empty());
         bases

@@ -2,9 +2,9 @@
 
 use std::path::Path;
 
-use hafleet_model::spec::Finding;
+use hafleet_model::spec::Diagnostic;
 
-use crate::render::{Prelude, Rendered};
+use crate::render::{Prelude, RenderedConfig};
 use crate::text::without_comment;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -17,9 +17,9 @@ pub(crate) enum Severity {
 
 /// Parses the messages that HAProxy printed about `file`, which contains `rendered` after its prelude. A message that
 /// cannot be mapped to the spec gets an empty path.
-pub(crate) fn findings(stderr: &str, file: &Path, rendered: &Rendered) -> Vec<(Severity, Finding)> {
+pub(crate) fn parse_diagnostics(stderr: &str, file: &Path, rendered: &RenderedConfig) -> Vec<(Severity, Diagnostic)> {
     let file = file.display().to_string();
-    let messages_found = messages(stderr);
+    let messages_found = split_messages(stderr);
     let is_summary = |message: &str| {
         let message = message.trim_start_matches("config : ");
         let is_exit_notice = message.starts_with("Process ") && message.contains(" exited with code ");
@@ -50,14 +50,14 @@ pub(crate) fn findings(stderr: &str, file: &Path, rendered: &Rendered) -> Vec<(S
             let diagnostic = locate(&message, &file, rendered, &lines);
             (
                 severity,
-                in_given(&diagnostic.message, rendered).unwrap_or(diagnostic),
+                locate_in_spec_file(&diagnostic.message, rendered).unwrap_or(diagnostic),
             )
         })
         .collect()
 }
 
 /// Splits the output into messages. A line without a severity tag continues the previous message.
-fn messages(stderr: &str) -> Vec<(Severity, String)> {
+fn split_messages(stderr: &str) -> Vec<(Severity, String)> {
     let mut messages: Vec<(Option<Severity>, String)> = Vec::new();
     for line in stderr.lines() {
         let tagged = [
@@ -73,7 +73,7 @@ fn messages(stderr: &str) -> Vec<(Severity, String)> {
         .find_map(|(tag, severity)| Some((severity, line.strip_prefix(tag)?)));
         match (tagged, messages.last_mut()) {
             (Some((severity, rest)), _) => messages.push((severity, without_pid(rest).to_owned())),
-            (None, Some((_, message))) if !is_closing(line) => {
+            (None, Some((_, message))) if !is_verdict(line) => {
                 message.push('\n');
                 message.push_str(line);
             }
@@ -90,7 +90,7 @@ fn messages(stderr: &str) -> Vec<(Severity, String)> {
 }
 
 /// Returns whether `line` is the final verdict of `haproxy -c`, which belongs to no message.
-fn is_closing(line: &str) -> bool {
+fn is_verdict(line: &str) -> bool {
     line.starts_with("Warnings were found") || line.starts_with("Configuration file is valid")
 }
 
@@ -102,7 +102,7 @@ fn without_pid(rest: &str) -> &str {
     }
 }
 
-fn locate(text: &str, file: &str, rendered: &Rendered, lines: &[&str]) -> Finding {
+fn locate(text: &str, file: &str, rendered: &RenderedConfig, lines: &[&str]) -> Diagnostic {
     let marker = format!("[{file}:");
     let located = text.split_once(&marker).and_then(|(before, rest)| {
         let (line, after) = rest.split_once(']')?;
@@ -111,7 +111,7 @@ fn locate(text: &str, file: &str, rendered: &Rendered, lines: &[&str]) -> Findin
     let Some((before, line, after)) = located else {
         let text = text.trim_start_matches("config : ");
         let path = section_named_in(text, rendered).unwrap_or_default();
-        return Finding::new(path, with_own_lines(text, file, rendered));
+        return Diagnostic::new(path, translate_line_references(text, file, rendered));
     };
     let body_line = line.saturating_sub(Prelude::LINES);
     let origin = rendered.origin(body_line).unwrap_or_default();
@@ -120,9 +120,9 @@ fn locate(text: &str, file: &str, rendered: &Rendered, lines: &[&str]) -> Findin
         .trim_start_matches("parsing ")
         .trim_start_matches("Parsing ");
     let after = after.trim_start_matches([' ', ':']);
-    let mut message = with_own_lines(&format!("{before}{after}"), file, rendered);
+    let mut message = translate_line_references(&format!("{before}{after}"), file, rendered);
     let source = lines.get(body_line.saturating_sub(1));
-    if let Some(cause) = source.and_then(|source| pasted(source)) {
+    if let Some(cause) = source.and_then(|source| paste_artifact_hint(source)) {
         message = format!("{cause} ({message})");
     }
     match (origin.as_str(), source) {
@@ -133,11 +133,11 @@ fn locate(text: &str, file: &str, rendered: &Rendered, lines: &[&str]) -> Findin
         }
         _ => {}
     }
-    Finding::new(origin, message)
+    Diagnostic::new(origin, message)
 }
 
 /// Returns a hint if `line` contains an artifact of copying from a web page: a code fence or a no-break space.
-fn pasted(line: &str) -> Option<String> {
+fn paste_artifact_hint(line: &str) -> Option<String> {
     // The ordinary, narrow and figure no-break spaces (Unicode category Zs).
     const NO_BREAK: [char; 3] = ['\u{a0}', '\u{202f}', '\u{2007}'];
     if line.trim_start().starts_with("```") {
@@ -157,7 +157,7 @@ fn pasted(line: &str) -> Option<String> {
 /// Converts `message` into a diagnostic for one of the spec's files, if it refers to a line in one: `… at line 3 of
 /// file 'a.lst'` for a list, or `a.lua:3: …` for a Lua script. If a script failed to load another, the one named last
 /// is at fault.
-fn in_given(message: &str, rendered: &Rendered) -> Option<Finding> {
+fn locate_in_spec_file(message: &str, rendered: &RenderedConfig) -> Option<Diagnostic> {
     let candidates = rendered.file_names().filter_map(|name| {
         let (before, digits) = match message.split_once(&format!(" of file '{name}'")) {
             Some((before, _)) => before.rsplit_once(" at line ")?,
@@ -170,7 +170,7 @@ fn in_given(message: &str, rendered: &Rendered) -> Option<Finding> {
             "" => before.rsplit(" : ").next()?,
             after => after,
         };
-        let diagnostic = Finding::new(format!("files.{name}"), format!("line {line}: {detail}"));
+        let diagnostic = Diagnostic::new(format!("files.{name}"), format!("line {line}: {detail}"));
         Some((before.len(), diagnostic))
     });
     let last = candidates.max_by_key(|(position, _)| *position);
@@ -179,7 +179,7 @@ fn in_given(message: &str, rendered: &Rendered) -> Option<Finding> {
 
 /// Replaces each `file:LINE` in `message` with the location that the author knows. HAProxy uses such references, for
 /// example, for an earlier section of the same name.
-fn with_own_lines(message: &str, file: &str, rendered: &Rendered) -> String {
+fn translate_line_references(message: &str, file: &str, rendered: &RenderedConfig) -> String {
     let marker = format!("{file}:");
     let mut parts = message.split(&marker);
     let mut translated = parts.next().unwrap_or_default().to_owned();
@@ -199,7 +199,7 @@ fn with_own_lines(message: &str, file: &str, rendered: &Rendered) -> String {
 }
 
 /// Returns the spec path of the section named in a message that has no line number, such as `proxy 'web': …`.
-fn section_named_in(message: &str, rendered: &Rendered) -> Option<String> {
+fn section_named_in(message: &str, rendered: &RenderedConfig) -> Option<String> {
     let (_, rest) = ["frontend '", "backend '", "proxy '", "Proxy '", "listen '"]
         .iter()
         .find_map(|prefix| message.split_once(prefix))?;
@@ -219,12 +219,12 @@ mod tests {
     #[test]
     fn paste_artifacts_are_reported_as_the_cause() {
         let text = "global\n\u{a0}\u{a0}maxconn 5\n```\n maxconn x # \u{a0}\n";
-        let rendered = Rendered::from_text(text, "haproxy_cfg");
+        let rendered = RenderedConfig::from_text(text, "haproxy_cfg");
         let message_at = |line: usize| {
             let line = line + Prelude::LINES;
             let stderr =
                 format!("[ALERT] (1) : config : parsing [/x.cfg:{line}] : unknown keyword\n");
-            let diagnostics = findings(&stderr, Path::new("/x.cfg"), &rendered);
+            let diagnostics = parse_diagnostics(&stderr, Path::new("/x.cfg"), &rendered);
             diagnostics[0].1.message.clone()
         };
         assert!(

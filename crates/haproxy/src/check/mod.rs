@@ -4,30 +4,30 @@
 //! [`crate::sandbox`]. The sandbox has no network, so the agent resolves `hostnames` instead. For users who may not
 //! apply a spec, `grant` limits what HAProxy can read, and `redact` removes file contents from its messages.
 
-mod asking;
+mod invocation;
 mod grant;
 mod message;
-mod names;
-mod unquoted;
+mod hostnames;
+mod redact;
 
 use std::io;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use hafleet_model::spec::{Finding, Findings, Standing};
+use hafleet_model::spec::{Diagnostic, Diagnostics, SpecPermission};
 
-use crate::beside;
+use crate::aux_files;
 use crate::binary::Binary;
-use crate::render::{GIVEN_DIR, Prelude, Rendered};
+use crate::render::{SPEC_FILES_DIR, Prelude, RenderedConfig};
 use crate::sandbox::Sandbox;
-use crate::state::EMPTY;
+use crate::state_file::EMPTY;
 
-use names::Names;
+use hostnames::HostnameResolver;
 
-pub(crate) use asking::{Question, Start, beginning_of};
+pub(crate) use invocation::{CheckInvocation, StartContext, read_truncated};
 pub(crate) use grant::Grant;
-pub(crate) use message::{Severity, findings};
-pub(crate) use unquoted::unquoted;
+pub(crate) use message::{Severity, parse_diagnostics};
+pub(crate) use redact::redact_diagnostics;
 
 /// The maximum number of HAProxy runs while hostnames are being replaced by addresses.
 const MAX_ROUNDS: usize = 3;
@@ -36,7 +36,7 @@ const MAX_ROUNDS: usize = 3;
 #[derive(Debug, thiserror::Error)]
 pub enum ToolError {
     #[error("this node is a witness and does not run HAProxy")]
-    Absent,
+    NoHaproxy,
     #[error(
         "failed to write the configuration to check in {} (if the disk is full or read-only, free space or repair it)",
         dir.display()
@@ -52,16 +52,16 @@ pub enum ToolError {
     },
     /// The sandboxed child could not restrict itself or execute HAProxy.
     #[error("{} -c was not run: {reason}", binary.display())]
-    Unconfined {
+    SandboxFailed {
         binary: PathBuf,
         /// The child's error message.
         reason: String,
     },
     /// The check timed out, for example because a hostname in the configuration resolves too slowly.
-    #[error("{} -c timed out after {} s", binary.display(), deadline.as_secs())]
+    #[error("{} -c timed out after {} s", binary.display(), timeout.as_secs())]
     TimedOut {
         binary: PathBuf,
-        deadline: Duration,
+        timeout: Duration,
     },
 }
 
@@ -70,7 +70,7 @@ pub enum ToolError {
 pub enum CheckError {
     /// HAProxy rejects the configuration. Permanent until the spec changes.
     #[error("HAProxy rejects the configuration: {0}")]
-    Invalid(Findings),
+    Invalid(Diagnostics),
     /// The check could not be run.
     #[error(transparent)]
     Tool(#[from] ToolError),
@@ -90,7 +90,7 @@ pub struct Checker<'a> {
     /// The agent's own files and directories, which no configuration may read. The other paths here may be below them.
     pub hidden: &'a [PathBuf],
     /// The time limit for a whole check or dry run.
-    pub deadline: Duration,
+    pub timeout: Duration,
 }
 
 impl Checker<'_> {
@@ -100,57 +100,57 @@ impl Checker<'_> {
     /// Fails if the check cannot be run, or with HAProxy's alerts, each at the spec path that produced its line.
     pub async fn check(
         &self,
-        rendered: &Rendered,
-        permission: Standing,
-    ) -> Result<Vec<Finding>, CheckError> {
-        self.check_with(rendered, permission, &Start::default()).await
+        rendered: &RenderedConfig,
+        permission: SpecPermission,
+    ) -> Result<Vec<Diagnostic>, CheckError> {
+        self.check_with(rendered, permission, &StartContext::default()).await
     }
 
     /// Like [`Self::check`], for an HAProxy that a service manager starts in `context`.
     pub(crate) async fn check_with(
         &self,
-        rendered: &Rendered,
-        permission: Standing,
-        context: &Start,
-    ) -> Result<Vec<Finding>, CheckError> {
-        let check = self.ask(rendered, permission, context);
-        let check = tokio::time::timeout(self.deadline, check);
+        rendered: &RenderedConfig,
+        permission: SpecPermission,
+        context: &StartContext,
+    ) -> Result<Vec<Diagnostic>, CheckError> {
+        let check = self.run_check(rendered, permission, context);
+        let check = tokio::time::timeout(self.timeout, check);
         let outcome = check.await.map_err(|_| ToolError::TimedOut {
             binary: self.binary.path.clone(),
-            deadline: self.deadline,
+            timeout: self.timeout,
         })??;
-        let Opinion { is_refused: is_rejected, said: messages } = outcome;
+        let CheckOutcome { is_rejected, messages } = outcome;
         let diagnostics = messages.into_iter();
         let diagnostics = diagnostics.filter(|(severity, _)| !is_rejected || *severity == Severity::Alert);
         let diagnostics = diagnostics.map(|(_, diagnostic)| diagnostic).collect();
         let diagnostics = match permission {
-            Standing::MayApply => diagnostics,
-            Standing::MayLook => unquoted(diagnostics, rendered),
+            SpecPermission::Apply => diagnostics,
+            SpecPermission::Preview => redact_diagnostics(diagnostics, rendered),
         };
         match is_rejected {
             false => Ok(diagnostics),
-            true => Err(CheckError::Invalid(Findings(diagnostics))),
+            true => Err(CheckError::Invalid(Diagnostics(diagnostics))),
         }
     }
 
     /// Returns the sandbox restrictions for a user with `permission`. An admin has none.
     pub(crate) fn grant(
         &self,
-        rendered: &Rendered,
-        permission: Standing,
+        rendered: &RenderedConfig,
+        permission: SpecPermission,
         aux_dir: &Path,
-        context: &Start,
+        context: &StartContext,
     ) -> Option<Grant> {
         let directory = context.directory.as_deref().unwrap_or(self.dir);
-        (permission == Standing::MayLook).then(|| Grant::new(rendered, aux_dir, directory))
+        (permission == SpecPermission::Preview).then(|| Grant::new(rendered, aux_dir, directory))
     }
 
-    async fn ask(
+    async fn run_check(
         &self,
-        rendered: &Rendered,
-        permission: Standing,
-        context: &Start,
-    ) -> Result<Opinion, CheckError> {
+        rendered: &RenderedConfig,
+        permission: SpecPermission,
+        context: &StartContext,
+    ) -> Result<CheckOutcome, CheckError> {
         let write_error = |source| ToolError::Write {
             dir: self.dir.to_owned(),
             source,
@@ -162,64 +162,64 @@ impl Checker<'_> {
         };
         let aux_dir = temp_builder().tempdir_in(self.dir).map_err(write_error)?;
         let state = aux_dir.path().join("server-state");
-        beside::put(&state, EMPTY).map_err(write_error)?;
-        beside::lay_out(aux_dir.path(), rendered).map_err(write_error)?;
+        aux_files::write_transient(&state, EMPTY).map_err(write_error)?;
+        aux_files::write_aux_files(aux_dir.path(), rendered).map_err(write_error)?;
         let prelude = Prelude::new(self.socket, aux_dir.path(), &state).map_err(|error| {
-            CheckError::Invalid(Findings::from(Finding::new("", error.to_string())))
+            CheckError::Invalid(Diagnostics::from(Diagnostic::new("", error.to_string())))
         })?;
-        let prelude = prelude.reading(rendered.body(), self.binary.version);
+        let prelude = prelude.for_body(rendered.body(), self.binary.version);
         let candidate = temp_builder().suffix(".cfg").tempfile_in(self.dir);
         let candidate = candidate.map_err(write_error)?;
-        let mut text = context.spell_out(without_ring_files(&rendered.file(&prelude)));
+        let mut text = context.pin_default_path(without_ring_files(&rendered.file(&prelude)));
         let mut grant = self.grant(rendered, permission, aux_dir.path(), context);
         if let Some(grant) = &mut grant {
             text = grant.replace_secrets(&text).map_err(write_error)?;
         }
-        let invocation = Question {
+        let invocation = CheckInvocation {
             checker: self,
-            start: context,
+            context,
             config: candidate.path(),
-            beside: aux_dir.path(),
+            aux_dir: aux_dir.path(),
             grant,
         };
-        let mut resolver = Names::of(permission);
+        let mut resolver = HostnameResolver::new(permission);
         let mut rounds = 1..MAX_ROUNDS;
         let output = loop {
-            beside::put(candidate.path(), &text).map_err(write_error)?;
-            let output = invocation.ask(false).await?;
+            aux_files::write_transient(candidate.path(), &text).map_err(write_error)?;
+            let output = invocation.run(false).await?;
             let file = candidate.path().display().to_string();
-            let is_changed = resolver.stand_in(&mut text, &output.words, &file).await;
+            let is_changed = resolver.substitute_addresses(&mut text, &output.stderr, &file).await;
             if !is_changed || rounds.next().is_none() {
                 break output;
             }
         };
-        let all_resolved = resolver.look_up_servers(&output.words).await;
-        let failure = output.refusal();
+        let all_resolved = resolver.resolve_servers(&output.stderr).await;
+        let failure = output.failure();
         let stderr = match failure.is_none() && !all_resolved {
             // Rerun without `-dr`, so that HAProxy decides whether a server may lack an address.
-            true => invocation.ask(true).await?.words,
-            false => output.words,
+            true => invocation.run(true).await?.stderr,
+            false => output.stderr,
         };
         // Refer to the spec's files by their names in the spec, not by their temporary paths.
-        let spec_files_prefix = format!("{}/{GIVEN_DIR}/", aux_dir.path().display());
+        let spec_files_prefix = format!("{}/{SPEC_FILES_DIR}/", aux_dir.path().display());
         let stderr = stderr.replace(&spec_files_prefix, "");
-        let mut messages = resolver.judge(findings(&stderr, candidate.path(), rendered));
-        let is_rejected = failure.is_some() || names::are_missed(&messages);
+        let mut messages = resolver.adjust_messages(parse_diagnostics(&stderr, candidate.path(), rendered));
+        let is_rejected = failure.is_some() || hostnames::has_unresolved_server_alert(&messages);
         let has_alert = messages
             .iter()
             .any(|(severity, _)| *severity == Severity::Alert);
         if let Some(failure) = failure.filter(|_| !has_alert) {
-            messages.push((Severity::Alert, Finding::new("", failure)));
+            messages.push((Severity::Alert, Diagnostic::new("", failure)));
         }
-        Ok(Opinion { is_refused: is_rejected, said: messages })
+        Ok(CheckOutcome { is_rejected, messages })
     }
 }
 
 /// The result of a completed check.
-struct Opinion {
-    is_refused: bool,
+struct CheckOutcome {
+    is_rejected: bool,
     /// All of HAProxy's messages. An alert does not always mean that the configuration is rejected.
-    said: Vec<(Severity, Finding)>,
+    messages: Vec<(Severity, Diagnostic)>,
 }
 
 /// Blanks the `backing-file` lines of rings. HAProxy creates those files while parsing, and a check must not create

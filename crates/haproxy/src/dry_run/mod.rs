@@ -1,45 +1,45 @@
 //! Traces how HAProxy would route requests under a configuration that is not deployed yet.
 //!
-//! A sandboxed HAProxy runs the configuration's rules with unreachable servers ([`hafleet_haproxy_config::dry_run`]).
+//! A sandboxed HAProxy runs the configuration's rules with unreachable servers ([`hafleet_haproxy_config::format_dry_run`]).
 //! The agent sends it the requests and learns from its log which rules decided.
 
-mod asking;
-mod choices;
-mod way;
+mod client;
+mod coverage;
+mod trace;
 
 use std::path::Path;
 use std::process::Stdio;
 
 use futures_util::StreamExt as _;
 use futures_util::stream::FuturesOrdered;
-use hafleet_haproxy_config::dry_run::{DryRun, without_shares};
-use hafleet_haproxy_config::render::deciding_route;
-use hafleet_identity::{Bundle, WebTrust};
-use hafleet_model::spec::{Finding, Findings, Frontend, RouteTest, Standing, Target};
+use hafleet_haproxy_config::dry_run::{DryRun, without_percentages};
+use hafleet_haproxy_config::render::find_matching_route;
+use hafleet_identity::{Bundle, ExternalTrust};
+use hafleet_model::spec::{Diagnostic, Diagnostics, Frontend, RouteTest, SpecPermission, RequestTarget};
 
-use crate::beside;
+use crate::aux_files;
 use crate::check::{
-    CheckError, Checker, Question, Severity, Start, ToolError, beginning_of, findings, unquoted,
+    CheckError, Checker, CheckInvocation, Severity, StartContext, ToolError, read_truncated, parse_diagnostics, redact_diagnostics,
 };
-use crate::render::{Prelude, Rendered};
-use crate::sandbox::{Answering, Order};
+use crate::render::{Prelude, RenderedConfig};
+use crate::sandbox::{DryRunRequest, SandboxRequest};
 
-use asking::{Answer, Clients, Logged};
+use client::{ResponseHead, Clients, LogEntry};
 
-pub use choices::{faults, unreached, untested};
-pub use hafleet_haproxy_config::dry_run::Difference;
-pub use way::{End, Way};
+pub use coverage::{failed_tests, uncovered_rules, coverage_warnings};
+pub use hafleet_haproxy_config::dry_run::DryRunDifference;
+pub use trace::{RouteOutcome, RouteTrace};
 
-const AT_ONCE: usize = 32;
+const MAX_CONCURRENT_REQUESTS: usize = 32;
 
 /// The configuration to trace requests through.
 #[derive(Debug, Clone, Copy)]
-pub struct Subject<'a> {
-    pub rendered: &'a Rendered,
+pub struct DryRunInput<'a> {
+    pub rendered: &'a RenderedConfig,
     /// The spec's frontends, from which the configuration's routes were rendered.
     pub frontends: &'a [Frontend],
     /// The caller's permission, which determines the sandbox restrictions and redaction.
-    pub standing: Standing,
+    pub permission: SpecPermission,
 }
 
 impl Checker<'_> {
@@ -47,25 +47,25 @@ impl Checker<'_> {
     ///
     /// # Errors
     /// Fails if HAProxy rejects the configuration or cannot be run.
-    pub async fn ways(
+    pub async fn trace_routes(
         &self,
-        input: Subject<'_>,
+        input: DryRunInput<'_>,
         tests: &[RouteTest],
-    ) -> Result<Vec<Result<Way, String>>, CheckError> {
-        let traces = tokio::time::timeout(self.deadline, self.ask_ways(input, tests));
+    ) -> Result<Vec<Result<RouteTrace, String>>, CheckError> {
+        let traces = tokio::time::timeout(self.timeout, self.run_dry_run(input, tests));
         traces.await.map_err(|_| ToolError::TimedOut {
             binary: self.binary.path.clone(),
-            deadline: self.deadline,
+            timeout: self.timeout,
         })?
     }
 
-    async fn ask_ways(
+    async fn run_dry_run(
         &self,
-        input: Subject<'_>,
+        input: DryRunInput<'_>,
         tests: &[RouteTest],
-    ) -> Result<Vec<Result<Way, String>>, CheckError> {
-        let Subject {
-            rendered, standing: permission, ..
+    ) -> Result<Vec<Result<RouteTrace, String>>, CheckError> {
+        let DryRunInput {
+            rendered, permission, ..
         } = input;
         let write_error = |source| ToolError::Write {
             dir: self.dir.to_owned(),
@@ -75,62 +75,62 @@ impl Checker<'_> {
         let dir = builder.prefix("dry-run-").tempdir_in(self.dir);
         let dir = dir.map_err(write_error)?;
         let dir = dir.path();
-        beside::lay_out(dir, rendered).map_err(write_error)?;
+        aux_files::write_aux_files(dir, rendered).map_err(write_error)?;
         for map in rendered.maps() {
-            let unsplit = without_shares(map);
+            let unsplit = without_percentages(map);
             if unsplit != *map {
-                beside::put(&dir.join(map.file_name()), &unsplit.text()).map_err(write_error)?;
+                aux_files::write_transient(&dir.join(map.file_name()), &unsplit.text()).map_err(write_error)?;
             }
         }
-        let tool_error = |reason: String| CheckError::Tool(self.unasked(reason));
-        let certificate = Bundle::stand_in().map_err(|error| tool_error(error.to_string()))?;
+        let tool_error = |reason: String| CheckError::Tool(self.sandbox_error(reason));
+        let certificate = Bundle::placeholder().map_err(|error| tool_error(error.to_string()))?;
         let certificate_file = dir.join("certificate.pem");
-        beside::put(&certificate_file, certificate.pem().expose()).map_err(write_error)?;
+        aux_files::write_transient(&certificate_file, certificate.pem().expose()).map_err(write_error)?;
         let quote_path = |path: &Path| path.to_str().and_then(crate::render::quote_word);
         let quoted_certificate = quote_path(&certificate_file).unwrap_or_default();
         let prelude = Prelude::new(self.socket, dir, &dir.join("state"))
             .map_err(|error| tool_error(error.to_string()))?;
-        let prelude = prelude.reading(rendered.body(), self.binary.version);
-        let run = DryRun::of(&rendered.file(&prelude), &quoted_certificate);
+        let prelude = prelude.for_body(rendered.body(), self.binary.version);
+        let run = DryRun::new(&rendered.file(&prelude), &quoted_certificate);
         let config = dir.join("haproxy.cfg");
-        beside::put(&config, &run.text).map_err(write_error)?;
+        aux_files::write_transient(&config, &run.text).map_err(write_error)?;
 
-        let invocation = Question {
+        let invocation = CheckInvocation {
             checker: self,
-            start: &Start::default(),
+            context: &StartContext::default(),
             config: &config,
-            beside: dir,
-            grant: self.grant(rendered, permission, dir, &Start::default()),
+            aux_dir: dir,
+            grant: self.grant(rendered, permission, dir, &StartContext::default()),
         };
-        let sockets = (0..run.entrances.len()).map(|index| dir.join(format!("{index}.sock")));
+        let sockets = (0..run.binds.len()).map(|index| dir.join(format!("{index}.sock")));
         let sockets: Vec<_> = sockets.collect();
-        let request = Order::Answer(Answering {
-            checking: invocation.checking(),
+        let request = SandboxRequest::Answer(DryRunRequest {
+            checking: invocation.check_request(),
             sockets: sockets.clone(),
         });
-        let mut child = invocation.begin(&request, Stdio::piped()).await?;
+        let mut child = invocation.spawn(&request, Stdio::piped()).await?;
         let (Some(log), Some(stderr_pipe)) = (child.stdout.take(), child.stderr.take()) else {
             return Err(tool_error("the child's output was not captured".to_owned()));
         };
-        let trust = WebTrust::anybody().map_err(|error| tool_error(error.to_string()))?;
-        let clients = Clients::of(sockets, trust);
-        let tracer = Reading {
-            subject: input,
+        let trust = ExternalTrust::insecure().map_err(|error| tool_error(error.to_string()))?;
+        let clients = Clients::new(sockets, trust);
+        let tracer = RouteTracer {
+            input,
             run: &run,
             lines: rendered.body().lines().collect(),
         };
         let exited = async {
-            let (stderr, _) = tokio::join!(beginning_of(stderr_pipe), clients.read_log(log));
+            let (stderr, _) = tokio::join!(read_truncated(stderr_pipe), clients.read_log(log));
             stderr.unwrap_or_default()
         };
         let send_all = async {
             clients.ready().await;
             let (mut traces, mut in_flight) = (Vec::with_capacity(tests.len()), FuturesOrdered::new());
             for (test, port) in tests.iter().zip(1..) {
-                if in_flight.len() == AT_ONCE {
+                if in_flight.len() == MAX_CONCURRENT_REQUESTS {
                     traces.extend(in_flight.next().await);
                 }
-                in_flight.push_back(tracer.ask(&clients, test, port));
+                in_flight.push_back(tracer.trace(&clients, test, port));
             }
             while let Some(trace) = in_flight.next().await {
                 traces.push(trace);
@@ -139,7 +139,7 @@ impl Checker<'_> {
         };
         let traces = tokio::select! {
             biased;
-            stderr = exited => Err(self.refused(&stderr, &config, &run, input)),
+            stderr = exited => Err(self.exit_error(&stderr, &config, &run, input)),
             traces = send_all => Ok(traces),
         };
         // Wait for HAProxy to exit before its temporary files are removed.
@@ -147,37 +147,37 @@ impl Checker<'_> {
         traces
     }
 
-    fn unasked(&self, reason: String) -> ToolError {
-        ToolError::Unconfined {
+    fn sandbox_error(&self, reason: String) -> ToolError {
+        ToolError::SandboxFailed {
             binary: self.binary.path.clone(),
             reason,
         }
     }
 
     /// Converts the `stderr` of an HAProxy that exited prematurely into an error.
-    fn refused(
+    fn exit_error(
         &self,
         stderr: &str,
         config: &Path,
         run: &DryRun,
-        input: Subject<'_>,
+        input: DryRunInput<'_>,
     ) -> CheckError {
-        let stderr = with_own_lines(stderr, config, &run.lines);
-        let messages = findings(&stderr, config, input.rendered).into_iter();
+        let stderr = restore_line_numbers(stderr, config, &run.lines);
+        let messages = parse_diagnostics(&stderr, config, input.rendered).into_iter();
         let alerts = messages.filter(|(severity, _)| *severity == Severity::Alert);
         let alerts: Vec<_> = alerts.map(|(_, diagnostic)| diagnostic).collect();
         if alerts.is_empty() {
-            return CheckError::Tool(self.unasked(stderr.trim().to_owned()));
+            return CheckError::Tool(self.sandbox_error(stderr.trim().to_owned()));
         }
-        CheckError::Invalid(Findings(match input.standing {
-            Standing::MayApply => alerts,
-            Standing::MayLook => unquoted(alerts, input.rendered),
+        CheckError::Invalid(Diagnostics(match input.permission {
+            SpecPermission::Apply => alerts,
+            SpecPermission::Preview => redact_diagnostics(alerts, input.rendered),
         }))
     }
 }
 
 /// Maps the line numbers of the dry-run file `config` in `stderr` to those of the original configuration.
-fn with_own_lines(stderr: &str, config: &Path, lines: &[usize]) -> String {
+fn restore_line_numbers(stderr: &str, config: &Path, lines: &[usize]) -> String {
     let marker = format!("{}:", config.display());
     let mut parts = stderr.split(&marker);
     let mut translated = parts.next().unwrap_or_default().to_owned();
@@ -193,99 +193,99 @@ fn with_own_lines(stderr: &str, config: &Path, lines: &[usize]) -> String {
     translated
 }
 
-impl Logged {
+impl LogEntry {
     /// Returns a substitute entry for a response that HAProxy sends before any rule and does not log, as for
     /// `monitor-uri`.
-    fn nowhere(frontend: &str) -> Self {
+    fn unlogged(frontend: &str) -> Self {
         Self {
             state: "LR".to_owned(),
             frontend: frontend.to_owned(),
             backend: frontend.to_owned(),
             has_server: false,
-            chosen_by: 0,
-            ruled_by: 0,
+            backend_rule_line: 0,
+            other_rule_line: 0,
         }
     }
 }
 
 /// Sends requests and maps their log entries to the spec's rules.
-struct Reading<'a> {
-    subject: Subject<'a>,
+struct RouteTracer<'a> {
+    input: DryRunInput<'a>,
     run: &'a DryRun,
     /// The lines of the rendered configuration.
     lines: Vec<&'a str>,
 }
 
-impl Reading<'_> {
-    async fn ask(&self, clients: &Clients, test: &RouteTest, port: u16) -> Result<Way, String> {
+impl RouteTracer<'_> {
+    async fn trace(&self, clients: &Clients, test: &RouteTest, port: u16) -> Result<RouteTrace, String> {
         let target = test.target()?;
         let destination = test.to.or_else(|| target.host.parse().ok());
-        let socket = self.run.entrance(target.port, destination)?;
-        let (response, entry) = clients.ask(test, &target, (socket, destination), port).await?;
-        let listener = self.run.entrances.get(socket);
+        let socket = self.run.bind(target.port, destination)?;
+        let (response, entry) = clients.send(test, &target, (socket, destination), port).await?;
+        let listener = self.run.binds.get(socket);
         let frontend = listener.map(|listener| listener.frontend.as_str());
-        let entry = entry.unwrap_or_else(|| Logged::nowhere(frontend.unwrap_or_default()));
-        Ok(self.way(test, &target, response, entry))
+        let entry = entry.unwrap_or_else(|| LogEntry::unlogged(frontend.unwrap_or_default()));
+        Ok(self.build_trace(test, &target, response, entry))
     }
 
-    fn way(
+    fn build_trace(
         &self,
         test: &RouteTest,
-        target: &Target,
-        response: Option<Answer>,
-        entry: Logged,
-    ) -> Way {
-        let Logged {
+        target: &RequestTarget,
+        response: Option<ResponseHead>,
+        entry: LogEntry,
+    ) -> RouteTrace {
+        let LogEntry {
             state,
             frontend,
             backend,
             has_server,
-            chosen_by: backend_rule_line,
-            ruled_by: other_rule_line,
+            backend_rule_line,
+            other_rule_line,
         } = entry;
         // A `listen` section is its own backend.
         let backend = (backend != frontend || has_server).then_some(backend);
         let is_local_response = state.starts_with(['L', 'P']) || backend.is_none();
         let outcome = match (is_local_response, response) {
-            (false, _) => End::Server,
-            (true, Some((status, headers))) => End::Answer { status, headers },
-            (true, None) => End::Refused,
+            (false, _) => RouteOutcome::Server,
+            (true, Some((status, headers))) => RouteOutcome::LocalResponse { status, headers },
+            (true, None) => RouteOutcome::Closed,
         };
         let mut rules = Vec::new();
         if let Some(backend) = &backend {
             let line = match backend_rule_line {
-                0 => self.run.default_of(&frontend),
+                0 => self.run.default_backend_line(&frontend),
                 line => Some(line),
             };
-            let rule = line.and_then(|line| self.rule(line));
+            let rule = line.and_then(|line| self.rule_at(line));
             // A dynamic `use_backend` may name no backend, in which case the default applies.
-            let is_dynamic = |rule: &Finding| rule.message.contains("use_backend %[");
+            let is_dynamic = |rule: &Diagnostic| rule.message.contains("use_backend %[");
             let default = rule.as_ref().filter(|rule| is_dynamic(rule));
-            let default = default.and_then(|_| self.rule(self.run.default_of(&frontend)?));
+            let default = default.and_then(|_| self.rule_at(self.run.default_backend_line(&frontend)?));
             rules.extend(rule.map(|rule| self.with_route(rule, backend, test, target)));
             rules.extend(default);
         }
         if is_local_response && other_rule_line > 0 {
-            rules.extend(self.rule(other_rule_line));
+            rules.extend(self.rule_at(other_rule_line));
         }
         let proxies = [frontend.as_str(), backend.as_deref().unwrap_or_default()];
         let differences = self.run.differences(proxies);
-        let differences: Vec<(Finding, Difference)> = differences
-            .filter_map(|(line, difference)| Some((self.rule(line)?, difference)))
+        let differences: Vec<(Diagnostic, DryRunDifference)> = differences
+            .filter_map(|(line, difference)| Some((self.rule_at(line)?, difference)))
             .collect();
-        Way {
+        RouteTrace {
             frontend,
             backend,
-            end: outcome,
+            outcome,
             rules,
             differences,
         }
     }
 
     /// Returns the rule at `line` of the configuration file, including its prelude.
-    fn rule(&self, line: usize) -> Option<Finding> {
-        choices::rule(
-            self.subject.rendered,
+    fn rule_at(&self, line: usize) -> Option<Diagnostic> {
+        coverage::rule_at(
+            self.input.rendered,
             &self.lines,
             line.checked_sub(Prelude::LINES)?,
         )
@@ -294,15 +294,15 @@ impl Reading<'_> {
     /// Narrows `rule` to the deciding route if its line implements several routes.
     fn with_route(
         &self,
-        rule: Finding,
+        rule: Diagnostic,
         backend: &str,
         test: &RouteTest,
-        target: &Target,
-    ) -> Finding {
+        target: &RequestTarget,
+    ) -> Diagnostic {
         let index = rule.path.strip_prefix("frontends[");
         let index = index.and_then(|rest| rest.strip_suffix("].routes"));
         let frontend =
-            index.and_then(|index| self.subject.frontends.get(index.parse::<usize>().ok()?));
+            index.and_then(|index| self.input.frontends.get(index.parse::<usize>().ok()?));
         let Some(frontend) = frontend else {
             return rule;
         };
@@ -314,8 +314,8 @@ impl Reading<'_> {
             .filter(|(_, port)| port.parse::<u16>().is_ok());
         let host = name.map_or(host, |(name, _)| name);
         let path = target.path.split('?').next().unwrap_or_default();
-        match deciding_route(&frontend.routes, host, path, backend) {
-            Some(route) => Finding::new(format!("{}[{route}]", rule.path), rule.message),
+        match find_matching_route(&frontend.routes, host, path, backend) {
+            Some(route) => Diagnostic::new(format!("{}[{route}]", rule.path), rule.message),
             None => rule,
         }
     }

@@ -14,7 +14,7 @@ pub(crate) fn firewall_obstacle(choice: FirewallChoice) -> Option<String> {
         return Some("the agent lacks CAP_NET_ADMIN".to_owned());
     }
     choice
-        .missing()
+        .missing_program()
         .map(|program| format!("{program} is not installed"))
 }
 

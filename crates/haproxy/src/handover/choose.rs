@@ -1,28 +1,28 @@
 //! Selects the handover strategy: the configured one, or else the best one available. The selection is pure; callers
 //! detect the obstacles.
 
-use super::{Choice, HandoverChoice, HandoverError, Strategy};
+use super::{SelectedHandover, HandoverChoice, HandoverError, Strategy};
 
 /// The reason why each mechanism is unavailable for this reload, or `None` if it is available.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub(crate) struct Situation {
+pub(crate) struct HandoverObstacles {
     /// Prevents the old process from passing its sockets.
-    pub(crate) passing: Option<String>,
+    pub(crate) pass_fds: Option<String>,
     /// Prevents both processes from listening on the same ports (`SO_REUSEPORT`).
-    pub(crate) sharing: Option<String>,
+    pub(crate) reuse_port: Option<String>,
     /// Prevents the kernel from migrating connections.
-    pub(crate) migrating: Option<String>,
-    pub(crate) holding: Option<String>,
-    pub(crate) dropping: Option<String>,
+    pub(crate) migrate: Option<String>,
+    pub(crate) hold_syn: Option<String>,
+    pub(crate) drop_syn: Option<String>,
 }
 
-impl Situation {
+impl HandoverObstacles {
     fn obstacle(&self, strategy: Strategy) -> Option<String> {
         match strategy {
-            Strategy::PassFds => self.passing.clone(),
-            Strategy::Migrate => self.sharing.clone().or_else(|| self.migrating.clone()),
-            Strategy::HoldSyn => self.holding.clone(),
-            Strategy::DropSyn => self.dropping.clone(),
+            Strategy::PassFds => self.pass_fds.clone(),
+            Strategy::Migrate => self.reuse_port.clone().or_else(|| self.migrate.clone()),
+            Strategy::HoldSyn => self.hold_syn.clone(),
+            Strategy::DropSyn => self.drop_syn.clone(),
             Strategy::None => None,
         }
     }
@@ -30,17 +30,17 @@ impl Situation {
     /// Marks a strategy as unavailable after an attempt to use it has failed.
     pub(crate) fn rule_out(&mut self, strategy: Strategy, reason: String) {
         let obstacle = match strategy {
-            Strategy::PassFds => &mut self.passing,
-            Strategy::Migrate => &mut self.migrating,
-            Strategy::HoldSyn => &mut self.holding,
-            Strategy::DropSyn | Strategy::None => &mut self.dropping,
+            Strategy::PassFds => &mut self.pass_fds,
+            Strategy::Migrate => &mut self.migrate,
+            Strategy::HoldSyn => &mut self.hold_syn,
+            Strategy::DropSyn | Strategy::None => &mut self.drop_syn,
         };
         *obstacle = Some(reason);
     }
 }
 
 /// All strategies, best first.
-const BY_MERIT: [Strategy; 5] = [
+const PREFERENCE_ORDER: [Strategy; 5] = [
     Strategy::PassFds,
     Strategy::Migrate,
     Strategy::HoldSyn,
@@ -54,29 +54,29 @@ const BY_MERIT: [Strategy; 5] = [
 /// Fails if a specific strategy is configured and is unavailable.
 pub(crate) fn choose(
     requested: HandoverChoice,
-    obstacles: &Situation,
-) -> Result<Choice, HandoverError> {
-    let select = |strategy, reason| Choice {
+    obstacles: &HandoverObstacles,
+) -> Result<SelectedHandover, HandoverError> {
+    let select = |strategy, reason| SelectedHandover {
         strategy,
         reason,
-        stops_first: strategy != Strategy::PassFds && obstacles.sharing.is_some(),
+        stops_old_first: strategy != Strategy::PassFds && obstacles.reuse_port.is_some(),
         migrates: strategy == Strategy::Migrate
             || (requested == HandoverChoice::Auto
                 && strategy == Strategy::PassFds
-                && obstacles.migrating.is_none()),
+                && obstacles.migrate.is_none()),
     };
     if let Some(requested) = requested.strategy() {
         return match obstacles.obstacle(requested) {
-            Some(reason) => Err(HandoverError::Unavailable { asked: requested, reason }),
+            Some(reason) => Err(HandoverError::Unavailable { requested, reason }),
             None => Ok(select(requested, "set in the agent configuration".to_owned())),
         };
     }
     let mut reasons = Vec::new();
-    for strategy in BY_MERIT {
+    for strategy in PREFERENCE_ORDER {
         match obstacles.obstacle(strategy) {
             Some(obstacle) => reasons.push(format!("not {strategy} ({obstacle})")),
             None => {
-                let reason = merit(strategy, obstacles);
+                let reason = describe(strategy, obstacles);
                 reasons.insert(0, reason);
                 return Ok(select(strategy, reasons.join("; ")));
             }
@@ -85,8 +85,8 @@ pub(crate) fn choose(
     Ok(select(Strategy::None, reasons.join("; ")))
 }
 
-fn merit(strategy: Strategy, obstacles: &Situation) -> String {
-    match (strategy, &obstacles.migrating) {
+fn describe(strategy: Strategy, obstacles: &HandoverObstacles) -> String {
+    match (strategy, &obstacles.migrate) {
         (Strategy::PassFds, None) => {
             "the running HAProxy passes its listening sockets, and the kernel moves pending \
              connections from any socket that is not reused"
@@ -109,19 +109,19 @@ fn merit(strategy: Strategy, obstacles: &Situation) -> String {
 mod tests {
     use super::*;
 
-    fn best(obstacles: &Situation) -> Choice {
+    fn choose_auto(obstacles: &HandoverObstacles) -> SelectedHandover {
         choose(HandoverChoice::Auto, obstacles).unwrap()
     }
 
     #[test]
     fn auto_selects_best_available_strategy_with_reason() {
-        let mut obstacles = Situation::default();
-        let first = best(&obstacles);
+        let mut obstacles = HandoverObstacles::default();
+        let first = choose_auto(&obstacles);
         assert_eq!(first.strategy, Strategy::PassFds);
         assert!(first.migrates);
-        for (ruled_out, next) in BY_MERIT.iter().zip(&BY_MERIT[1..]) {
+        for (ruled_out, next) in PREFERENCE_ORDER.iter().zip(&PREFERENCE_ORDER[1..]) {
             obstacles.rule_out(*ruled_out, format!("no {ruled_out} today"));
-            let choice = best(&obstacles);
+            let choice = choose_auto(&obstacles);
             assert_eq!(choice.strategy, *next);
             assert!(
                 choice
@@ -133,9 +133,9 @@ mod tests {
 
     #[test]
     fn configured_strategy_is_used_or_rejected() {
-        let obstacles = Situation {
-            dropping: Some("iptables is missing".into()),
-            ..Situation::default()
+        let obstacles = HandoverObstacles {
+            drop_syn: Some("iptables is missing".into()),
+            ..HandoverObstacles::default()
         };
         let none = choose(HandoverChoice::None, &obstacles).unwrap();
         assert_eq!((none.strategy, none.migrates), (Strategy::None, false));
@@ -151,15 +151,15 @@ mod tests {
 
     #[test]
     fn without_reuseport_old_process_passes_sockets_or_stops_first() {
-        let mut obstacles = Situation {
-            sharing: Some("noreuseport".into()),
-            ..Situation::default()
+        let mut obstacles = HandoverObstacles {
+            reuse_port: Some("noreuseport".into()),
+            ..HandoverObstacles::default()
         };
-        assert!(!best(&obstacles).stops_first);
+        assert!(!choose_auto(&obstacles).stops_old_first);
         obstacles.rule_out(Strategy::PassFds, "gone".into());
-        let choice = best(&obstacles);
+        let choice = choose_auto(&obstacles);
         assert_eq!(
-            (choice.strategy, choice.stops_first),
+            (choice.strategy, choice.stops_old_first),
             (Strategy::HoldSyn, true)
         );
     }

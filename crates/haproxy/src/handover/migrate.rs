@@ -12,14 +12,14 @@ use std::path::Path;
 
 use hafleet_kit::file;
 
-const SETTING: &str = "/proc/sys/net/ipv4/tcp_migrate_req";
+const SYSCTL_PATH: &str = "/proc/sys/net/ipv4/tcp_migrate_req";
 
 /// Returns the reason why migration cannot be enabled, or `None` if it can be or already is.
 pub(crate) fn obstacle() -> Option<String> {
-    match fs::read_to_string(SETTING) {
+    match fs::read_to_string(SYSCTL_PATH) {
         Ok(value) if value.trim() != "0" => None,
         // Test by opening the file, because access(2) ignores the capabilities that a non-root agent relies on.
-        Ok(_) => file::open(Path::new(SETTING))
+        Ok(_) => file::open(Path::new(SYSCTL_PATH))
             .err()
             .map(|error| format!("net.ipv4.tcp_migrate_req is 0 and cannot be set: {error}")),
         Err(error) if error.kind() == io::ErrorKind::NotFound => Some(
@@ -34,10 +34,10 @@ pub(crate) fn obstacle() -> Option<String> {
 /// # Errors
 /// Fails if the sysctl cannot be read or written.
 pub(crate) fn enable() -> io::Result<()> {
-    if fs::read_to_string(SETTING)?.trim() != "0" {
+    if fs::read_to_string(SYSCTL_PATH)?.trim() != "0" {
         return Ok(());
     }
-    file::open(Path::new(SETTING))?.write_all(b"1")?;
+    file::open(Path::new(SYSCTL_PATH))?.write_all(b"1")?;
     tracing::info!("set net.ipv4.tcp_migrate_req to 1 for handovers");
     Ok(())
 }

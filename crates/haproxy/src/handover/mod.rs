@@ -17,7 +17,7 @@
 
 mod capability;
 mod choose;
-mod finish;
+mod soft_stop;
 mod firewall;
 mod migrate;
 mod queue;
@@ -32,12 +32,12 @@ use serde::{Deserialize, Serialize};
 use crate::files::FileError;
 
 pub(crate) use capability::firewall_obstacle;
-pub(crate) use choose::{Situation, choose};
-pub(crate) use finish::{close_sockets, settle_time};
-pub(crate) use firewall::{ARMED, Firewall, chain_name};
+pub(crate) use choose::{HandoverObstacles, choose};
+pub(crate) use soft_stop::{close_sockets, settle_time};
+pub(crate) use firewall::{ARM_TTL, Firewall, chain_name};
 pub use firewall::{FirewallChoice, FirewallError};
 pub(crate) use migrate::{enable as enable_migration, obstacle as migration_obstacle};
-pub(crate) use window::{Manner, Window};
+pub(crate) use window::{SynAction, Window};
 
 /// The upper bound of the configured settle time. It leaves room in the window for the remaining steps.
 pub(crate) const MAX_SETTLE: Duration = Duration::from_millis(1_500);
@@ -71,10 +71,10 @@ impl Strategy {
     }
 
     /// Returns what the strategy does with SYNs, or `None` if it does not use the firewall.
-    pub(crate) fn manner(self) -> Option<Manner> {
+    pub(crate) fn syn_action(self) -> Option<SynAction> {
         match self {
-            Self::HoldSyn => Some(Manner::Hold),
-            Self::DropSyn => Some(Manner::Drop),
+            Self::HoldSyn => Some(SynAction::Hold),
+            Self::DropSyn => Some(SynAction::Drop),
             Self::PassFds | Self::Migrate | Self::None => None,
         }
     }
@@ -121,17 +121,17 @@ impl HandoverChoice {
 
 /// The strategy selected for one reload.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Choice {
+pub struct SelectedHandover {
     pub strategy: Strategy,
     /// The reason for the selection, as shown in status output.
     pub reason: String,
     /// Whether the old process must close its sockets before the new one can bind.
-    pub stops_first: bool,
+    pub stops_old_first: bool,
     /// Whether the kernel should migrate pending connections from closing sockets.
     pub migrates: bool,
 }
 
-impl fmt::Display for Choice {
+impl fmt::Display for SelectedHandover {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "{}: {}", self.strategy, self.reason)
     }
@@ -142,9 +142,9 @@ impl fmt::Display for Choice {
 pub enum HandoverError {
     /// The configured strategy is unavailable, and nothing was changed. Permanent until the machine or the
     /// configuration changes.
-    #[error("handover = {asked} is configured but unavailable: {reason}")]
+    #[error("handover = {requested} is configured but unavailable: {reason}")]
     Unavailable {
-        asked: Strategy,
+        requested: Strategy,
         reason: String,
     },
     /// The firewall rejected the rules. Transient, because another program may hold its lock.
@@ -152,7 +152,7 @@ pub enum HandoverError {
     Firewall(#[from] FirewallError),
     /// The marker file that records possible leftover firewall rules could not be written.
     #[error("the firewall was not changed because its marker file could not be written")]
-    Mark(#[source] FileError),
+    MarkerFile(#[source] FileError),
     #[error("net.ipv4.tcp_migrate_req could not be set")]
     Migrate(#[source] io::Error),
     /// The old process could not be signalled, so both processes are listening.

@@ -20,16 +20,16 @@ const VERDICT_BATCH: u16 = QUEUE | 3;
 /// `NLM_F_REQUEST`.
 const REQUEST: u16 = 1;
 /// `NLM_F_REQUEST | NLM_F_ACK`.
-const ACKNOWLEDGED: u16 = 5;
+const REQUEST_WITH_ACK: u16 = 5;
 /// `NLMSG_ERROR`, which also carries the acknowledgement.
 const ERROR: u16 = 2;
 /// The queue length. Further packets pass without being held.
-const MOST_HELD: u32 = 65_536;
+const MAX_HELD_PACKETS: u32 = 65_536;
 /// Space for the notifications of a full queue, in bytes. The kernel may grant less.
-const RECEIVE_BUFFER: usize = 64 * 1024 * 1024;
-const LOOK_AGAIN: Duration = Duration::from_millis(5);
+const RECEIVE_BUFFER_BYTES: usize = 64 * 1024 * 1024;
+const DRAIN_INTERVAL: Duration = Duration::from_millis(5);
 /// How many consecutive queue numbers are tried if other programs have bound the first ones.
-const ATTEMPTS: u16 = 16;
+const MAX_BIND_ATTEMPTS: u16 = 16;
 
 /// A bound NFQUEUE. Dropping it releases the held packets.
 #[derive(Debug)]
@@ -45,7 +45,7 @@ impl SynQueue {
     /// Fails if the kernel does not support NFQUEUE or denies access.
     pub(super) fn open(first: u16) -> io::Result<Self> {
         let mut last_error = io::Error::from(io::ErrorKind::AddrInUse);
-        for number in first..first.saturating_add(ATTEMPTS) {
+        for number in first..first.saturating_add(MAX_BIND_ATTEMPTS) {
             match bind(number) {
                 Ok(socket) => return Ok(Self { socket, number }),
                 Err(error) => last_error = error,
@@ -71,9 +71,9 @@ impl SynQueue {
 
     /// Drains packet notifications periodically and never completes. The receive buffer holds far more than arrive in
     /// one interval. Cancel-safe.
-    pub(super) async fn watch(&self) {
+    pub(super) async fn drain_forever(&self) {
         loop {
-            tokio::time::sleep(LOOK_AGAIN).await;
+            tokio::time::sleep(DRAIN_INTERVAL).await;
             self.drain();
         }
     }
@@ -84,7 +84,7 @@ impl SynQueue {
         // `struct nfqnl_msg_verdict_hdr`: NF_ACCEPT, and a packet ID above any that this short-lived queue has
         // assigned.
         let verdict = [1_u32.to_be_bytes(), 0x7fff_ffff_u32.to_be_bytes()].concat();
-        let message = message(VERDICT_BATCH, REQUEST, self.number, &[(2, &verdict)]);
+        let message = encode_message(VERDICT_BATCH, REQUEST, self.number, &[(2, &verdict)]);
         if let Err(error) = rustix::net::send(&self.socket, &message, SendFlags::empty()) {
             tracing::warn!(%error, "failed to release held SYNs; clients will retransmit them");
         }
@@ -117,7 +117,7 @@ fn bind(number: u16) -> io::Result<OwnedFd> {
         Some(netlink::NETFILTER),
     )?;
     set_socket_timeout(&socket, Timeout::Recv, Some(Duration::from_secs(2)))?;
-    let _ = set_socket_recv_buffer_size_force(&socket, RECEIVE_BUFFER);
+    let _ = set_socket_recv_buffer_size_force(&socket, RECEIVE_BUFFER_BYTES);
     // `struct nfqnl_msg_config_cmd`: NFQNL_CFG_CMD_BIND.
     configure(&socket, number, &[(1, &[1, 0, 0, 0])])?;
     // `struct nfqnl_msg_config_params`: NFQNL_COPY_META, without payload. Then the maximum queue length, and the mask
@@ -125,7 +125,7 @@ fn bind(number: u16) -> io::Result<OwnedFd> {
     let fail_open = 1_u32.to_be_bytes();
     let attributes: [(u16, &[u8]); 4] = [
         (2, &[0, 0, 0, 0, 1]),
-        (3, &MOST_HELD.to_be_bytes()),
+        (3, &MAX_HELD_PACKETS.to_be_bytes()),
         (4, &fail_open),
         (5, &fail_open),
     ];
@@ -135,7 +135,7 @@ fn bind(number: u16) -> io::Result<OwnedFd> {
 
 /// Sends a configuration message and waits for the kernel's acknowledgement.
 fn configure(socket: &OwnedFd, number: u16, attributes: &[(u16, &[u8])]) -> io::Result<()> {
-    let message = message(CONFIG, ACKNOWLEDGED, number, attributes);
+    let message = encode_message(CONFIG, REQUEST_WITH_ACK, number, attributes);
     rustix::net::send(socket, &message, SendFlags::empty())?;
     let mut buffer = [0_u8; 4096];
     loop {
@@ -154,7 +154,7 @@ fn configure(socket: &OwnedFd, number: u16, attributes: &[(u16, &[u8])]) -> io::
 }
 
 /// Encodes a `struct nlmsghdr`, a `struct nfgenmsg` for the queue `number`, and `attributes`.
-fn message(kind: u16, flags: u16, number: u16, attributes: &[(u16, &[u8])]) -> Vec<u8> {
+fn encode_message(kind: u16, flags: u16, number: u16, attributes: &[(u16, &[u8])]) -> Vec<u8> {
     let mut bytes = vec![0_u8; 20];
     bytes[4..6].copy_from_slice(&kind.to_ne_bytes());
     bytes[6..8].copy_from_slice(&flags.to_ne_bytes());
@@ -177,7 +177,7 @@ mod tests {
 
     #[test]
     fn length_fields_match_encoded_message() {
-        let bytes = message(CONFIG, REQUEST, 7, &[(2, &[0, 0, 0, 0, 1])]);
+        let bytes = encode_message(CONFIG, REQUEST, 7, &[(2, &[0, 0, 0, 0, 1])]);
         assert_eq!(bytes.len(), 32);
         assert_eq!(bytes[..4], 32_u32.to_ne_bytes());
         assert_eq!(bytes[20..22], 9_u16.to_ne_bytes());

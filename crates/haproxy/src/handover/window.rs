@@ -11,14 +11,14 @@ use super::firewall::{Firewall, FirewallChoice, FirewallError, Target, first_que
 use super::queue::SynQueue;
 
 /// How often the rules are re-armed while the window is open.
-const ARM_AGAIN: Duration = Duration::from_millis(500);
+const REARM_INTERVAL: Duration = Duration::from_millis(500);
 
 /// How long a packet may take from matching a rule to reaching the queue.
-const ON_THE_WAY: Duration = Duration::from_millis(3);
+const IN_FLIGHT_DELAY: Duration = Duration::from_millis(3);
 
 /// The treatment of SYNs while the window is open.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Manner {
+pub(crate) enum SynAction {
     Drop,
     Hold,
 }
@@ -28,7 +28,7 @@ pub(crate) enum Manner {
 pub(crate) struct Window {
     firewall: Firewall,
     queue: Option<Arc<SynQueue>>,
-    keeper: Option<JoinHandle<()>>,
+    rearm_task: Option<JoinHandle<()>>,
 }
 
 impl Window {
@@ -37,14 +37,14 @@ impl Window {
     /// # Errors
     /// Fails if the queue or the rules cannot be set up. The caller cleans up partial rules with [`Firewall::remove`].
     pub(crate) async fn prepare(
-        action: Manner,
+        action: SynAction,
         kind: FirewallChoice,
         chain: &str,
         sockets: &[SocketAddr],
     ) -> Result<Self, FirewallError> {
         let queue = match action {
-            Manner::Drop => None,
-            Manner::Hold => {
+            SynAction::Drop => None,
+            SynAction::Hold => {
                 let queue = SynQueue::open(first_queue(chain)).map_err(FirewallError::Queue)?;
                 Some(Arc::new(queue))
             }
@@ -56,7 +56,7 @@ impl Window {
         Ok(Self {
             firewall,
             queue,
-            keeper: None,
+            rearm_task: None,
         })
     }
 
@@ -73,17 +73,17 @@ impl Window {
         }
         let firewall = self.firewall.clone();
         let queue = self.queue.clone();
-        self.keeper = Some(tokio::spawn(async move {
+        self.rearm_task = Some(tokio::spawn(async move {
             let keep_open = async {
                 let drain = async {
                     match &queue {
-                        Some(queue) => queue.watch().await,
+                        Some(queue) => queue.drain_forever().await,
                         None => std::future::pending().await,
                     }
                 };
                 let rearm = async {
                     loop {
-                        tokio::time::sleep(ARM_AGAIN).await;
+                        tokio::time::sleep(REARM_INTERVAL).await;
                         let _ = firewall.arm().await;
                     }
                 };
@@ -99,7 +99,7 @@ impl Window {
     /// # Errors
     /// Fails if the rules cannot be disarmed. They then match until the kernel expires them.
     pub(crate) async fn close(&mut self) -> Result<(), FirewallError> {
-        if let Some(task) = self.keeper.take() {
+        if let Some(task) = self.rearm_task.take() {
             task.abort();
             // Wait for the task, or a re-arm in progress could take effect after the disarm.
             let _ = task.await;
@@ -110,7 +110,7 @@ impl Window {
         let result = self.firewall.disarm().await;
         if let Some(queue) = &self.queue {
             queue.release();
-            tokio::time::sleep(ON_THE_WAY).await;
+            tokio::time::sleep(IN_FLIGHT_DELAY).await;
             queue.release();
         }
         result
@@ -119,7 +119,7 @@ impl Window {
 
 impl Drop for Window {
     fn drop(&mut self) {
-        if let Some(task) = self.keeper.take() {
+        if let Some(task) = self.rearm_task.take() {
             task.abort();
         }
     }

@@ -13,25 +13,25 @@ use crate::text::{FileKind, named_files, plain_words};
 
 /// The directories against which HAProxy resolves relative paths.
 #[derive(Debug, Clone)]
-pub struct Bases {
+pub struct BaseDirs {
     /// The directory of the configuration file.
     pub config: PathBuf,
     /// HAProxy's working directory. Files that are not found there are looked up in `config`.
-    pub start: PathBuf,
+    pub working_dir: PathBuf,
 }
 
 /// The users who will be able to see a file's content.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Readers {
+pub enum FileAudience {
     /// Only the caller, who can already read the file.
-    Same,
+    Caller,
     /// All viewers of the fleet. The file must therefore be world-readable on its node.
-    Everybody,
+    AllViewers,
 }
 
 /// A file that a configuration refers to.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct FoundFile {
+pub struct ReferencedFile {
     /// The first line that refers to the file, counted from 1.
     pub line: usize,
     /// The path as written in the configuration.
@@ -41,12 +41,12 @@ pub struct FoundFile {
     pub path: PathBuf,
 }
 
-impl FoundFile {
+impl ReferencedFile {
     /// Reads the file for inclusion in a spec.
     ///
     /// # Errors
     /// Returns the reason why a spec cannot include the file, such as `it is a directory`.
-    pub fn read(&self, audience: Readers) -> Result<String, String> {
+    pub fn read(&self, audience: FileAudience) -> Result<String, String> {
         if self.name.contains('$') {
             return Err("its name contains a variable".to_owned());
         }
@@ -67,7 +67,7 @@ impl FoundFile {
             };
             return Err(format!("it is {file_type}"));
         }
-        if audience == Readers::Everybody && metadata.mode() & 0o004 == 0 {
+        if audience == FileAudience::AllViewers && metadata.mode() & 0o004 == 0 {
             return Err(
                 "it is not world-readable (`chmod o+r`), and every viewer of the fleet could read it in the spec"
                     .to_owned(),
@@ -85,18 +85,18 @@ impl FoundFile {
         result.map_err(|error| format!("it cannot be read: {error}"))?;
         let content =
             String::from_utf8(content).map_err(|_| "it is not UTF-8 text".to_owned())?;
-        SpecFile::fault_of_content(&content).map_or(Ok(content), Err)
+        SpecFile::content_error(&content).map_or(Ok(content), Err)
     }
 }
 
 /// Returns the files that the configuration `text` refers to, in order and without duplicates.
-pub fn found_files(text: &str, base_dirs: &Bases) -> Vec<FoundFile> {
-    let (mut base, mut ca_base) = (base_dirs.start.clone(), PathBuf::new());
+pub fn referenced_files(text: &str, base_dirs: &BaseDirs) -> Vec<ReferencedFile> {
+    let (mut base, mut ca_base) = (base_dirs.working_dir.clone(), PathBuf::new());
     for line in text.lines() {
         match plain_words(line).as_slice() {
             ["default-path", "config", ..] => base.clone_from(&base_dirs.config),
             ["default-path", "parent", ..] => base = base_dirs.config.join(".."),
-            ["default-path", "origin", dir, ..] => base = base_dirs.start.join(dir),
+            ["default-path", "origin", dir, ..] => base = base_dirs.working_dir.join(dir),
             ["ca-base", dir, ..] => ca_base = PathBuf::from(dir),
             _ => {}
         }
@@ -111,7 +111,7 @@ pub fn found_files(text: &str, base_dirs: &Bases) -> Vec<FoundFile> {
         };
         let path = base.join(&name);
         let in_config_dir = base_dirs.config.join(&name);
-        FoundFile {
+        ReferencedFile {
             line: file.line,
             name: file.name.to_owned(),
             kind: file.kind,
@@ -122,7 +122,7 @@ pub fn found_files(text: &str, base_dirs: &Bases) -> Vec<FoundFile> {
 }
 
 /// Returns the configuration `text` with file references replaced. `names` maps old names to new ones.
-pub fn renamed(text: &str, names: &BTreeMap<String, String>) -> String {
+pub fn rename_files(text: &str, names: &BTreeMap<String, String>) -> String {
     let (mut output, mut end) = (String::new(), 0);
     for file in named_files(text) {
         if let Some(name) = names.get(file.name) {
@@ -136,9 +136,9 @@ pub fn renamed(text: &str, names: &BTreeMap<String, String>) -> String {
 
 /// The contents of the files collected for a new spec, by unique name.
 #[derive(Debug, Clone, Default)]
-pub struct TakenIn(pub BTreeMap<String, String>);
+pub struct ImportedFiles(pub BTreeMap<String, String>);
 
-impl TakenIn {
+impl ImportedFiles {
     /// Adds the `content` of `path` and returns its name in the spec. That is the sanitized file name, with `suffix`
     /// appended if different content already has the name.
     pub fn add(&mut self, path: &Path, kind: FileKind, content: &str, suffix: &str) -> String {
@@ -147,7 +147,7 @@ impl TakenIn {
         let sanitize = |text: &str| text.replace(|c: char| !is_allowed(c), "-");
         let (stem, extension) = match file.rsplit_once('.') {
             Some((stem, extension)) if !stem.is_empty() && !extension.is_empty() => (stem, extension),
-            _ => (&*file, ending(kind)),
+            _ => (&*file, default_extension(kind)),
         };
         let stem = sanitize(stem);
         let stem = stem.trim_start_matches(|c: char| !c.is_ascii_alphanumeric());
@@ -173,7 +173,7 @@ impl TakenIn {
 }
 
 /// Returns the extension for a file of `kind` whose name has none.
-fn ending(kind: FileKind) -> &'static str {
+fn default_extension(kind: FileKind) -> &'static str {
     match kind {
         FileKind::Map => "map",
         FileKind::Lua => "lua",
@@ -198,15 +198,15 @@ mod tests {
         for name in ["etc/lists/a.lst", "run/a.lst", "etc/b.lst", "ca/c.pem"] {
             fs::write(path_of(name), name).unwrap();
         }
-        let base_dirs = Bases {
+        let base_dirs = BaseDirs {
             config: path_of("etc"),
-            start: path_of("run"),
+            working_dir: path_of("run"),
         };
         let read = |head: &str, name: &str| {
             let text = format!("{head}\nacl x src -f {name} -f {name}\n");
-            let files = found_files(&text, &base_dirs);
+            let files = referenced_files(&text, &base_dirs);
             assert_eq!((files.len(), files[0].line), (1, 2));
-            files[0].read(Readers::Same)
+            files[0].read(FileAudience::Caller)
         };
         assert_eq!(read("", "a.lst").unwrap(), "run/a.lst");
         assert_eq!(read("", "b.lst").unwrap(), "etc/b.lst");
@@ -219,8 +219,8 @@ mod tests {
         let origin = format!("default-path origin {}", path_of("etc/lists").display());
         assert_eq!(read(&origin, "a.lst").unwrap(), "etc/lists/a.lst");
         let text = format!("ca-base {}\nbind :1 ssl ca-file c.pem", path_of("ca").display());
-        let ca_files = found_files(&text, &base_dirs);
-        assert_eq!(ca_files[0].read(Readers::Same).unwrap(), "ca/c.pem");
+        let ca_files = referenced_files(&text, &base_dirs);
+        assert_eq!(ca_files[0].read(FileAudience::Caller).unwrap(), "ca/c.pem");
     }
 
     #[test]
@@ -230,7 +230,7 @@ mod tests {
         let read = |name: &str, audience| {
             let (line, kind, path) = (1, FileKind::Map, dir.path().join(name));
             let name = name.to_owned();
-            let file = FoundFile {
+            let file = ReferencedFile {
                 line,
                 name,
                 kind,
@@ -259,21 +259,21 @@ mod tests {
             ("large", "the limit is"),
             ("${DIR}/a", "variable"),
         ] {
-            let error = read(name, Readers::Same);
+            let error = read(name, FileAudience::Caller);
             assert!(error.contains(reason), "{name}: {error}");
         }
         let path = dir.path().join("secret");
         fs::write(&path, "x").unwrap();
         fs::set_permissions(&path, fs::Permissions::from_mode(0o640)).unwrap();
-        assert!(read("secret", Readers::Everybody).contains("chmod"));
+        assert!(read("secret", FileAudience::AllViewers).contains("chmod"));
     }
 
     #[test]
     fn different_contents_never_share_a_name() {
-        let mut files = TakenIn::default();
+        let mut files = ImportedFiles::default();
         let mut add = |path: &str, content: &str| {
             let name = files.add(Path::new(path), FileKind::List, content, "lb 2");
-            assert_eq!(SpecFile::fault_of_name(&name), None);
+            assert_eq!(SpecFile::name_error(&name), None);
             name
         };
         assert_eq!(add("/a/x.map", "1"), "x.map");
@@ -293,7 +293,7 @@ mod tests {
         let names = [("/x/a.lst", "a.lst"), ("/x/b.map", "b.map")];
         let names = names.map(|(from, to)| (from.to_owned(), to.to_owned()));
         assert_eq!(
-            renamed(text, &names.into()),
+            rename_files(text, &names.into()),
             "acl a src -f 'a.lst' # /x/a.lst\r\nuse_backend %[path,map(b.map,/x/a.lst)]\n"
         );
     }

@@ -2,5 +2,5 @@
 
 mod files;
 
-pub use files::{Bases, FoundFile, Readers, TakenIn, found_files, renamed};
-pub use hafleet_haproxy_config::import::{Import, Kept, import};
+pub use files::{BaseDirs, ReferencedFile, FileAudience, ImportedFiles, referenced_files, rename_files};
+pub use hafleet_haproxy_config::import::{Import, ImportNote, import};

@@ -4,63 +4,63 @@
 
 use std::collections::BTreeSet;
 
-use super::{Draft, Known, Running, Step, Target};
+use super::{PlanBuilder, AppliedConfig, RuntimeState, Step, ServerRef};
 use crate::binary::Version;
-use crate::render::{Rendered, RenderedBackend, WITH_BACKENDS};
+use crate::render::{RenderedConfig, RenderedBackend, DYNAMIC_BACKENDS_SINCE};
 
 /// Explains why `desired` requires a reload and, where possible, how to avoid it. Returns `None` if no reload is
 /// required.
-pub(super) fn obstacle(applied: &Known, desired: &Rendered, version: Version) -> Option<String> {
-    let reason = difference(applied, desired)?;
-    Some(match way_around(applied, desired, version) {
+pub(super) fn reload_reason(applied: &AppliedConfig, desired: &RenderedConfig, version: Version) -> Option<String> {
+    let reason = static_difference(applied, desired)?;
+    Some(match reload_hint(applied, desired, version) {
         Some(hint) => format!("{reason}; {hint}"),
         None => reason,
     })
 }
 
 /// Describes the first difference between `applied` and `desired` that cannot be applied at runtime.
-pub(crate) fn difference(applied: &Known, desired: &Rendered) -> Option<String> {
+pub(crate) fn static_difference(applied: &AppliedConfig, desired: &RenderedConfig) -> Option<String> {
     let (new_signature, old_signature) = (desired.reload_signature(), &applied.reload_signature);
     if new_signature == old_signature {
         return None;
     }
     let (old_names, new_names) = (old_signature.backends(), new_signature.backends());
     let backends = desired.backends().iter();
-    let added = backends.filter(|backend| !old_names.contains(&*backend.name) && can_come(applied, backend));
+    let added = backends.filter(|backend| !old_names.contains(&*backend.name) && can_add_at_runtime(applied, backend));
     let removed = applied.backends.keys().map(String::as_str);
-    let removed = removed.filter(|name| applied.can_change() && !new_names.contains(name));
+    let removed = removed.filter(|name| applied.has_dynamic_backends() && !new_names.contains(name));
     let (added, removed) = (
         added.map(|backend| &*backend.name).collect(),
         removed.collect(),
     );
-    new_signature.without(&added).difference_from(&old_signature.without(&removed))
+    new_signature.without_backends(&added).difference_from(&old_signature.without_backends(&removed))
 }
 
-fn can_come(applied: &Known, backend: &RenderedBackend) -> bool {
-    let template = backend.kind.as_ref();
+fn can_add_at_runtime(applied: &AppliedConfig, backend: &RenderedBackend) -> bool {
+    let template = backend.template.as_ref();
     template.is_some_and(|template| applied.kinds.contains(template))
         && backend.servers.iter().all(|server| server.is_dynamic)
 }
 
 /// Suggests how a similar change could avoid the reload. Returns `None` if more than backends has changed.
-fn way_around(applied: &Known, desired: &Rendered, version: Version) -> Option<String> {
+fn reload_hint(applied: &AppliedConfig, desired: &RenderedConfig, version: Version) -> Option<String> {
     let (new_signature, old_signature) = (desired.reload_signature(), &applied.reload_signature);
     let (old_names, new_names) = (old_signature.backends(), new_signature.backends());
     let all_names = &old_names | &new_names;
-    if new_signature.without(&all_names) != old_signature.without(&all_names) {
+    if new_signature.without_backends(&all_names) != old_signature.without_backends(&all_names) {
         return None;
     }
-    if version < WITH_BACKENDS {
+    if version < DYNAMIC_BACKENDS_SINCE {
         let names_differ = old_names != new_names;
         return names_differ.then(|| {
-            format!("HAProxy {WITH_BACKENDS} and newer can add and remove most backends without a reload")
+            format!("HAProxy {DYNAMIC_BACKENDS_SINCE} and newer can add and remove most backends without a reload")
         });
     }
     let backends = desired.backends().iter();
     let mut new = backends.filter(|backend| !old_names.contains(&*backend.name));
-    let static_backend = new.find(|backend| !can_come(applied, backend))?;
+    let static_backend = new.find(|backend| !can_add_at_runtime(applied, backend))?;
     let name = &static_backend.name;
-    Some(match &static_backend.kind {
+    Some(match &static_backend.template {
         None => format!(
             "{name} could be added without a reload if it had no raw lines and used balance \
              roundrobin, leastconn or random"
@@ -76,11 +76,11 @@ fn way_around(applied: &Known, desired: &Rendered, version: Version) -> Option<S
 
 /// Returns whether the added and removed backends are known to be valid without running `haproxy -c`: every template
 /// was accepted before, and nothing refers to a removed backend.
-pub(crate) fn are_accepted(applied: &Known, desired: &Rendered) -> bool {
+pub(crate) fn backend_changes_are_valid(applied: &AppliedConfig, desired: &RenderedConfig) -> bool {
     let mut templates = desired
         .backends()
         .iter()
-        .filter_map(|backend| backend.kind.as_ref());
+        .filter_map(|backend| backend.template.as_ref());
     let was_accepted =
         |template| applied.kinds.contains(template) || applied.backends.values().any(|accepted| accepted == template);
     let retained = desired.reload_signature().backends();
@@ -88,11 +88,11 @@ pub(crate) fn are_accepted(applied: &Known, desired: &Rendered) -> bool {
         .backends
         .keys()
         .filter(|name| !retained.contains(name.as_str()));
-    templates.all(was_accepted) && removed.all(|name| !names(desired.frame(), name))
+    templates.all(was_accepted) && removed.all(|name| !contains_name(desired.body_without_servers(), name))
 }
 
 /// Returns whether `name` occurs in `text` as a whole identifier.
-fn names(text: &str, name: &str) -> bool {
+fn contains_name(text: &str, name: &str) -> bool {
     let is_name_char = |c: char| c.is_ascii_alphanumeric() || "-_.:".contains(c);
     text.match_indices(name).any(|(index, _)| {
         let (before, after) = (text.get(..index), text.get(index + name.len()..));
@@ -106,9 +106,9 @@ fn names(text: &str, name: &str) -> bool {
 /// # Errors
 /// Returns the reason why a reload is required.
 pub(super) fn is_missing(
-    builder: &mut Draft,
-    running: &Running,
-    applied: &Known,
+    builder: &mut PlanBuilder,
+    running: &RuntimeState,
+    applied: &AppliedConfig,
     backend: &RenderedBackend,
 ) -> Result<bool, String> {
     let Some(existing) = &running.backends else {
@@ -133,12 +133,12 @@ pub(super) fn is_missing(
 ///
 /// # Errors
 /// Returns the reason why a reload is required.
-pub(super) fn add(builder: &mut Draft, backend: &RenderedBackend) -> Result<(), String> {
+pub(super) fn add(builder: &mut PlanBuilder, backend: &RenderedBackend) -> Result<(), String> {
     let name = &backend.name;
     let reload_reason = || format!("backend {name} is missing and cannot be added at runtime");
     builder.steps.push(Step::AddBackend {
         name: name.clone(),
-        kind: backend.kind.as_deref().ok_or_else(reload_reason)?.to_owned(),
+        template: backend.template.as_deref().ok_or_else(reload_reason)?.to_owned(),
     });
     // HAProxy uses the first healthy backup, so backups must be added in order.
     let is_backup = |name| backend.backups.contains(name);
@@ -151,15 +151,15 @@ pub(super) fn add(builder: &mut Draft, backend: &RenderedBackend) -> Result<(), 
         servers.find(|server| server.name == *name)
     });
     for server in primaries.chain(backups) {
-        let args = server.words().ok_or_else(reload_reason)?;
-        builder.add_server(Target::of(server), args, server.is_checked, server.admin);
+        let args = server.args().ok_or_else(reload_reason)?;
+        builder.add_server(ServerRef::for_server(server), args, server.is_checked, server.admin);
     }
     builder.steps.push(Step::PublishBackend(name.clone()));
     Ok(())
 }
 
 /// Adds the steps that remove previously applied backends that `desired` no longer contains.
-pub(super) fn remove(builder: &mut Draft, running: &Running, applied: &Known, desired: &Rendered) {
+pub(super) fn remove(builder: &mut PlanBuilder, running: &RuntimeState, applied: &AppliedConfig, desired: &RenderedConfig) {
     let Some(existing) = &running.backends else {
         return;
     };
@@ -167,7 +167,7 @@ pub(super) fn remove(builder: &mut Draft, running: &Running, applied: &Known, de
     let candidates = applied.backends.keys().chain(&applied.leaving_backends);
     let removed = candidates.filter(|name| existing.contains(*name) && !retained.contains(name.as_str()));
     for name in removed.collect::<BTreeSet<_>>() {
-        let servers = running.servers.of_backend(name);
+        let servers = running.servers.in_backend(name);
         builder.remove_backend(name, servers.map(|server| &*server.name));
     }
 }

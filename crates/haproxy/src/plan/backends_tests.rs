@@ -1,20 +1,20 @@
 //! Tests for adding and removing backends at runtime.
 use hafleet_model::spec::load;
 
-use super::super::between;
+use super::super::plan_incrementally;
 use super::*;
 use crate::fixture::node;
-use crate::render::{Families, Machine, render_on};
+use crate::render::{AddressFamilies, HaproxyPlatform, render_on};
 use crate::sandbox::Sandbox;
 
 /// Renders a configuration with `backends` for HAProxy 3.4.
-fn rendered(backends: &[&str], routes: &str) -> Rendered {
+fn rendered(backends: &[&str], routes: &str) -> RenderedConfig {
     let backends = backends.iter().map(|backend| format!("- {{{backend}}}\n"));
     let text = format!(
         "version: 1\nfrontends:\n- {{name: web, binds: [{{port: 80}}], routes: [{routes}{{path_prefix: /, backend: a}}]}}\nbackends:\n{}",
         backends.collect::<String>()
     );
-    let machine = Machine::new(Families::Both, Some(WITH_BACKENDS));
+    let machine = HaproxyPlatform::new(AddressFamilies::Both, Some(DYNAMIC_BACKENDS_SINCE));
     let spec = load(&text).unwrap().spec;
     render_on(&spec, &node(), machine, &Sandbox::none()).unwrap()
 }
@@ -30,8 +30,8 @@ fn backend_is_added_before_and_removed_after_its_route() {
     );
     let ids = with_new.maps().iter().zip(1..);
     let ids = ids.map(|(map, id)| (map.name.clone(), id)).collect();
-    let steps = |previous: &Rendered, desired: &Rendered| -> Vec<String> {
-        let plan = between(previous, desired, &Known::of(previous), &ids).unwrap();
+    let steps = |previous: &RenderedConfig, desired: &RenderedConfig| -> Vec<String> {
+        let plan = plan_incrementally(previous, desired, &AppliedConfig::new(previous), &ids).unwrap();
         plan.steps.iter().map(ToString::to_string).collect()
     };
     let add_steps = [
@@ -54,25 +54,25 @@ fn backend_is_added_before_and_removed_after_its_route() {
 
 #[test]
 fn reload_reason_includes_a_hint() {
-    let applied = Known::of(&rendered(&[A], ""));
+    let applied = AppliedConfig::new(&rendered(&[A], ""));
     let reason_for = |backends: &[&str], version| {
         let desired = rendered(backends, "");
-        obstacle(&applied, &desired, version).unwrap_or_default()
+        reload_reason(&applied, &desired, version).unwrap_or_default()
     };
     let raw = "name: raw, raw: [retries 2]";
     let other = "name: other, balance: leastconn";
     let local = "name: local, servers: [{name: one, address: /run/app.sock}]";
     let cases = [
-        (NEW, WITH_BACKENDS, ""),
+        (NEW, DYNAMIC_BACKENDS_SINCE, ""),
         (NEW, Version::new(3, 2, 0), ""),
         (
             raw,
-            WITH_BACKENDS,
+            DYNAMIC_BACKENDS_SINCE,
             "backend raw added; raw could be added without a reload if it had no raw lines",
         ),
         (
             other,
-            WITH_BACKENDS,
+            DYNAMIC_BACKENDS_SINCE,
             "backend other added; other is the first backend with these settings",
         ),
         (
@@ -82,7 +82,7 @@ fn reload_reason_includes_a_hint() {
         ),
         (
             local,
-            WITH_BACKENDS,
+            DYNAMIC_BACKENDS_SINCE,
             "backend local added; local could be added without a reload if it had no UNIX socket",
         ),
     ];
@@ -94,13 +94,13 @@ fn reload_reason_includes_a_hint() {
         );
     }
     assert_eq!(
-        reason_for(&["name: a, timeouts: {server: 9s}"], WITH_BACKENDS),
+        reason_for(&["name: a, timeouts: {server: 9s}"], DYNAMIC_BACKENDS_SINCE),
         "backend a changed"
     );
 }
 
 #[test]
 fn matches_only_whole_names() {
-    assert!(names("use_backend a\n", "a") && names("nbsrv(a)", "a"));
-    assert!(!names("backend ab\nbackend b-a\n", "a"));
+    assert!(contains_name("use_backend a\n", "a") && contains_name("nbsrv(a)", "a"));
+    assert!(!contains_name("backend ab\nbackend b-a\n", "a"));
 }

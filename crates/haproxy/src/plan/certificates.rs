@@ -1,12 +1,12 @@
 //! Plans the replacement of fleet certificates and their addition to or removal from binds.
 
-use super::{Draft, Known, Running, Step};
-use crate::certificates::HeldCertificate;
-use crate::render::{CertificateList, Rendered};
+use super::{PlanBuilder, AppliedConfig, RuntimeState, Step};
+use crate::certificates::InstalledCertificate;
+use crate::render::{CertificateList, RenderedConfig};
 
 /// A `crt-list` as the process reports it.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct RunningList {
+pub struct RunningCrtList {
     /// The path from which the list was loaded. Commands use it even if the file no longer exists.
     pub path: String,
     /// The certificate files, in HAProxy's order.
@@ -18,10 +18,10 @@ pub struct RunningList {
 /// # Errors
 /// Returns the reason why a reload is required.
 pub(super) fn compare(
-    builder: &mut Draft,
-    running: &Running,
-    applied: &Known,
-    desired: &Rendered,
+    builder: &mut PlanBuilder,
+    running: &RuntimeState,
+    applied: &AppliedConfig,
+    desired: &RenderedConfig,
 ) -> Result<(), String> {
     let is_unchanged = desired.digest() == applied.digest;
     let mut added = Vec::new();
@@ -44,10 +44,10 @@ pub(super) fn compare(
 
 /// Adds the steps that turn the `loaded` list into `list`, and returns the added files.
 fn compare_list<'l>(
-    builder: &mut Draft,
-    loaded: &RunningList,
+    builder: &mut PlanBuilder,
+    loaded: &RunningCrtList,
     list: &'l CertificateList,
-    desired: &Rendered,
+    desired: &RenderedConfig,
 ) -> Result<&'l [String], String> {
     if loaded.files == list.files {
         return Ok(&[]);
@@ -82,14 +82,14 @@ fn compare_list<'l>(
 /// Returns the step that replaces an outdated copy of `certificate`, if one is needed, or the reason why a reload is
 /// required.
 fn replacement(
-    running: &Running,
-    applied: &Known,
-    certificate: &HeldCertificate,
+    running: &RuntimeState,
+    applied: &AppliedConfig,
+    certificate: &InstalledCertificate,
 ) -> Result<Option<Step>, String> {
     let path = certificate.path();
     let is_applied = applied.certificates.get(path) == Some(&certificate.digest());
     let is_served = match running.certificates.get(path) {
-        Some(Some(sha1)) => certificate.is_served_as(sha1),
+        Some(Some(sha1)) => certificate.has_fingerprint(sha1),
         Some(None) => {
             return Err(format!(
                 "HAProxy has not loaded certificate {}",

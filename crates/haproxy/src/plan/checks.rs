@@ -1,35 +1,35 @@
 //! Plans enabling and disabling health checks, and reverts drift in their settings.
 
-use super::{Draft, Known, Step, Target};
+use super::{PlanBuilder, AppliedConfig, Step, ServerRef};
 use crate::render::{RenderedBackend, RenderedServer};
 use crate::runtime::ServerState;
 
 /// The health check context shared by the servers of a backend.
 #[derive(Debug, Clone, Copy)]
-pub(super) struct Checks {
+pub(super) struct HealthChecks {
     /// Whether the applied configuration had any health check for the backend.
-    were_on: bool,
+    were_enabled: bool,
     /// Whether the checks can be enabled and disabled at runtime.
-    are_apart: bool,
+    can_toggle: bool,
 }
 
-impl Checks {
+impl HealthChecks {
     /// Creates the context for `backend`.
     ///
     /// # Errors
     /// Returns a reload reason if the process has not loaded the desired check, because only a loaded check can be
     /// enabled.
-    pub(super) fn of(applied: &Known, backend: &RenderedBackend) -> Result<Self, String> {
-        let is_loaded = applied.loaded_checks.get(&backend.name) == backend.check.as_ref();
-        if backend.is_check_apart && backend.check.is_some() && !is_loaded {
+    pub(super) fn for_backend(applied: &AppliedConfig, backend: &RenderedBackend) -> Result<Self, String> {
+        let is_loaded = applied.loaded_checks.get(&backend.name) == backend.check_digest.as_ref();
+        if backend.can_toggle_checks && backend.check_digest.is_some() && !is_loaded {
             let name = &backend.name;
             return Err(format!(
                 "HAProxy has not loaded the health check of backend {name}"
             ));
         }
         Ok(Self {
-            were_on: applied.checks.contains_key(&backend.name),
-            are_apart: backend.is_check_apart,
+            were_enabled: applied.checks.contains_key(&backend.name),
+            can_toggle: backend.can_toggle_checks,
         })
     }
 
@@ -39,19 +39,19 @@ impl Checks {
     /// Returns the reason why a reload is required.
     pub(super) fn compare(
         self,
-        builder: &mut Draft,
+        builder: &mut PlanBuilder,
         server: &RenderedServer,
         state: &ServerState,
     ) -> Result<(), String> {
-        let target = Target::of(server);
+        let target = ServerRef::for_server(server);
         if server.is_checked {
-            if self.are_apart && state.has_check() == Some(false) {
+            if self.can_toggle && state.has_check() == Some(false) {
                 return Err(format!(
                     "HAProxy has not loaded the health check of {target}"
                 ));
             }
-            if state.is_check_off() {
-                if self.were_on {
+            if state.is_check_disabled() {
+                if self.were_enabled {
                     let message = format!("the health check of {target} was disabled");
                     builder.drift.push(message);
                 }
@@ -59,19 +59,19 @@ impl Checks {
                     target: target.clone(),
                 });
             }
-            if self.are_apart {
-                compare_place(builder, server, state, target);
+            if self.can_toggle {
+                compare_check_address(builder, server, state, target);
             }
             return Ok(());
         }
-        if !self.are_apart {
+        if !self.can_toggle {
             return Ok(());
         }
-        if state.check_state.is_none() && self.were_on {
+        if state.check_state.is_none() && self.were_enabled {
             return Err(format!("HAProxy does not report the health check state of {target}"));
         }
-        if state.is_check_on() {
-            if !self.were_on {
+        if state.is_check_enabled() {
+            if !self.were_enabled {
                 let message = format!("the health check of {target} was enabled");
                 builder.drift.push(message);
             }
@@ -79,8 +79,8 @@ impl Checks {
                 target: target.clone(),
             });
         }
-        if state.is_held_down() {
-            if !self.were_on {
+        if state.is_down() {
+            if !self.were_enabled {
                 let message = format!("{target} was marked down and has no health check");
                 builder.drift.push(message);
             }
@@ -92,7 +92,7 @@ impl Checks {
 
 /// Adds the steps that restore the health check port and address. Only a manual command changes them, so any difference
 /// is drift.
-fn compare_place(builder: &mut Draft, server: &RenderedServer, state: &ServerState, target: Target) {
+fn compare_check_address(builder: &mut PlanBuilder, server: &RenderedServer, state: &ServerState, target: ServerRef) {
     if state.check_port != server.check_port {
         let actual = state.check_port.unwrap_or(server.port);
         let message = format!("the health check port of {target} was changed to {actual}");

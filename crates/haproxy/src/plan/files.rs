@@ -4,13 +4,13 @@ use std::collections::BTreeMap;
 
 use hafleet_model::Digest;
 
-use super::{Draft, Step};
-use crate::patterns::Edit;
-use crate::render::{GivenFile, Rendered};
+use super::{PlanBuilder, Step};
+use crate::patterns::PatternEdit;
+use crate::render::{RenderedSpecFile, RenderedConfig};
 
 /// Returns the digests, by name, of the attached files that can be edited at runtime.
-pub(super) fn digests(rendered: &Rendered) -> BTreeMap<String, Digest> {
-    let attached = rendered.given().iter();
+pub(super) fn digests(rendered: &RenderedConfig) -> BTreeMap<String, Digest> {
+    let attached = rendered.spec_files().iter();
     let attached = attached.filter(|file| file.usage().is_some());
     attached
         .map(|file| (file.name().to_owned(), file.digest()))
@@ -20,12 +20,12 @@ pub(super) fn digests(rendered: &Rendered) -> BTreeMap<String, Digest> {
 /// Adds the steps that update the attached files from `applied_digests` to `desired`. A file is edited incrementally if
 /// its old content is in `previous`, and replaced otherwise.
 pub(super) fn compare(
-    builder: &mut Draft,
+    builder: &mut PlanBuilder,
     applied_digests: &BTreeMap<String, Digest>,
-    previous: &[GivenFile],
-    desired: &Rendered,
+    previous: &[RenderedSpecFile],
+    desired: &RenderedConfig,
 ) {
-    for file in desired.given() {
+    for file in desired.spec_files() {
         let Some(usage) = file.usage() else {
             continue;
         };
@@ -36,8 +36,8 @@ pub(super) fn compare(
         let mut previous = previous.iter().filter(|previous| previous.name() == file.name());
         let previous = previous.find(|previous| Some(&previous.digest()) == applied_digest);
         let edit = match previous {
-            Some(previous) => Edit::between(previous.text(), file.text(), usage),
-            None => Some(Edit::Whole(file.text().clone())),
+            Some(previous) => PatternEdit::between(previous.text(), file.text(), usage),
+            None => Some(PatternEdit::Replace(file.text().clone())),
         };
         let name = file.name().to_owned();
         builder

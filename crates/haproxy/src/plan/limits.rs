@@ -1,8 +1,8 @@
 //! Plans changes of connection limits, and re-enables disabled frontends.
 
 use super::FrontendState;
-use super::{Draft, Running, Step, Target};
-use crate::render::Rendered;
+use super::{PlanBuilder, RuntimeState, Step, ServerRef};
+use crate::render::RenderedConfig;
 
 /// Adds the steps that enable all frontends and set the connection limits of `desired`. If the configuration
 /// `is_unchanged`, any difference is reported as drift.
@@ -10,9 +10,9 @@ use crate::render::Rendered;
 /// # Errors
 /// Returns the reason why a reload is required.
 pub(super) fn compare(
-    builder: &mut Draft,
-    running: &Running,
-    desired: &Rendered,
+    builder: &mut PlanBuilder,
+    running: &RuntimeState,
+    desired: &RenderedConfig,
     is_unchanged: bool,
 ) -> Result<(), String> {
     for frontend in &running.frontends {
@@ -39,14 +39,14 @@ pub(super) fn compare(
                 let message = format!("maxconn of frontend {name} was changed from {limit} to {actual}");
                 builder.drift.push(message);
             }
-            builder.steps.push(Step::LimitFrontend {
+            builder.steps.push(Step::SetFrontendMaxconn {
                 frontend: name.clone(),
                 maxconn: limit,
             });
         }
     }
     for server in desired.servers() {
-        let target = Target::of(server);
+        let target = ServerRef::for_server(server);
         let actual = running.server_limits.get(&target).copied();
         let exists = || running.servers.get(&server.backend, &server.name).is_some();
         if server.maxconn == actual || !exists() {
@@ -57,14 +57,14 @@ pub(super) fn compare(
             let message = format!("maxconn of {target} was changed from {expected} to {actual}");
             builder.drift.push(message);
         }
-        builder.steps.push(Step::LimitServer {
+        builder.steps.push(Step::SetServerMaxconn {
             target,
             maxconn: server.maxconn,
         });
     }
-    if let Some(actual) = running.lowered_limit {
+    if let Some(actual) = running.lowered_maxconn {
         builder.drift.push(format!("maxconn was lowered to {actual}"));
-        builder.steps.push(Step::LiftLimit);
+        builder.steps.push(Step::ResetGlobalMaxconn);
     }
     Ok(())
 }

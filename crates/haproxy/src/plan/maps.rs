@@ -2,9 +2,9 @@
 
 use std::collections::BTreeMap;
 
-use super::step::MapName;
-use super::{Draft, RunningMap, Step};
-use crate::render::{Rendered, RenderedMap};
+use super::step::MapRef;
+use super::{PlanBuilder, RunningMap, Step};
+use crate::render::{RenderedConfig, RenderedMap};
 
 /// Adds the steps that reconcile the `running` maps with `desired`.
 ///
@@ -13,9 +13,9 @@ use crate::render::{Rendered, RenderedMap};
 /// # Errors
 /// Returns the reason why a reload is required.
 pub(super) fn compare(
-    builder: &mut Draft,
+    builder: &mut PlanBuilder,
     running: &BTreeMap<String, RunningMap>,
-    desired: &Rendered,
+    desired: &RenderedConfig,
     is_unchanged: bool,
 ) -> Result<(), String> {
     let mut removals = Vec::new();
@@ -29,7 +29,7 @@ pub(super) fn compare(
         let steps_before = builder.steps.len() + removals.len();
         if map.is_ordered {
             builder.steps.push(Step::ReplaceMap {
-                map: name(map, loaded),
+                map: map_ref(map, loaded),
                 entries: map.entries.clone(),
             });
         } else {
@@ -45,8 +45,8 @@ pub(super) fn compare(
     Ok(())
 }
 
-fn name(map: &RenderedMap, loaded: &RunningMap) -> MapName {
-    MapName {
+fn map_ref(map: &RenderedMap, loaded: &RunningMap) -> MapRef {
+    MapRef {
         name: map.name.clone(),
         id: loaded.id,
     }
@@ -63,7 +63,7 @@ fn compare_entries(
         actual.entry(key).or_default().push(value);
     }
     for (key, value) in &map.entries {
-        let (map, owned_key) = (name(map, loaded), key.clone());
+        let (map, owned_key) = (map_ref(map, loaded), key.clone());
         let owned_value = value.clone();
         match actual.remove(key.as_str()).as_deref() {
             Some([only]) if only == value => {}
@@ -92,7 +92,7 @@ fn compare_entries(
         }
     }
     removals.extend(actual.into_keys().map(|key| Step::RemoveEntry {
-        map: name(map, loaded),
+        map: map_ref(map, loaded),
         key: key.to_owned(),
     }));
 }

@@ -6,32 +6,32 @@
 //! and reverts.
 
 mod backends;
-mod between;
+mod incremental;
 mod certificates;
 mod checks;
 mod files;
-mod known;
+mod applied_config;
 mod limits;
 mod maps;
 mod servers;
 mod step;
-mod text;
+mod raw_servers;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
-use hafleet_model::report::Change;
+use hafleet_model::report::ApplyMethod;
 
 use crate::binary::Version;
-use crate::render::{GivenFile, Rendered};
+use crate::render::{RenderedSpecFile, RenderedConfig};
 use crate::runtime::{AdminState, MapEntry, ServersState};
-use crate::warming::Warming;
+use crate::slow_start::SlowStarts;
 
-pub(crate) use backends::{are_accepted, difference};
-pub(crate) use between::between;
-pub use certificates::RunningList;
-pub use known::{Known, KnownServers};
-pub use step::{MapName, Step, Target};
+pub(crate) use backends::{backend_changes_are_valid, static_difference};
+pub(crate) use incremental::plan_incrementally;
+pub use certificates::RunningCrtList;
+pub use applied_config::{AppliedConfig, ServerForms};
+pub use step::{MapRef, Step, ServerRef};
 
 /// The oldest version in which servers are added and removed at runtime. `add server` is experimental in 2.4 and 2.5,
 /// so it is not used there.
@@ -39,14 +39,14 @@ pub const DYNAMIC_SERVERS: Version = Version::new(2, 6, 0);
 
 /// The maximum number of servers added or removed at runtime in one plan. HAProxy handles a few thousand per second,
 /// and a reload loads many more in that time.
-const MOST_SERVERS: usize = 10_000;
+const MAX_RUNTIME_SERVER_CHANGES: usize = 10_000;
 
 /// The state of the active process, as input to the planner.
 #[derive(Debug, Clone)]
-pub struct Running {
+pub struct RuntimeState {
     pub version: Version,
     /// The configuration last applied, or `None` if it is unknown, for example because `applied.json` was lost.
-    pub applied: Option<Arc<Known>>,
+    pub applied: Option<Arc<AppliedConfig>>,
     pub servers: ServersState,
     /// The backend names, if the process supports dynamic backends.
     pub backends: Option<BTreeSet<String>>,
@@ -54,23 +54,23 @@ pub struct Running {
     pub maps: BTreeMap<String, RunningMap>,
     pub frontends: Vec<RunningFrontend>,
     /// The `maxconn` of each server that has one. This is empty if the limits were not queried.
-    pub server_limits: BTreeMap<Target, u32>,
+    pub server_limits: BTreeMap<ServerRef, u32>,
     /// The global `maxconn`, if it was lowered at runtime.
-    pub lowered_limit: Option<u64>,
+    pub lowered_maxconn: Option<u64>,
     /// The servers whose weight the agent is ramping up.
-    pub(crate) warming: Warming,
+    pub(crate) slow_starts: SlowStarts,
     /// The SHA-1 fingerprint of each queried fleet certificate, by path, or `None` if the file is not loaded.
     pub certificates: BTreeMap<String, Option<String>>,
     /// The certificate lists that can be changed at runtime, by bind name.
-    pub certificate_lists: BTreeMap<String, RunningList>,
+    pub certificate_lists: BTreeMap<String, RunningCrtList>,
     /// The attached files of the configuration last applied, if they are still in memory.
-    pub(crate) given: Vec<GivenFile>,
+    pub(crate) attached_files: Vec<RenderedSpecFile>,
 }
 
-impl Running {
+impl RuntimeState {
     /// Creates the state of a process that was not queried, because the applied configuration already shows that a
     /// reload is required.
-    pub(crate) fn unasked(version: Version, applied: Option<Arc<Known>>) -> Self {
+    pub(crate) fn unqueried(version: Version, applied: Option<Arc<AppliedConfig>>) -> Self {
         Self {
             version,
             applied,
@@ -79,11 +79,11 @@ impl Running {
             maps: BTreeMap::new(),
             frontends: Vec::new(),
             server_limits: BTreeMap::new(),
-            lowered_limit: None,
-            warming: Warming::default(),
+            lowered_maxconn: None,
+            slow_starts: SlowStarts::default(),
             certificates: BTreeMap::new(),
             certificate_lists: BTreeMap::new(),
-            given: Vec::new(),
+            attached_files: Vec::new(),
         }
     }
 }
@@ -101,7 +101,7 @@ pub enum FrontendState {
 
 impl FrontendState {
     /// Converts the `status` column of `show stat`.
-    pub(crate) fn of(status: &str) -> Self {
+    pub(crate) fn from_status(status: &str) -> Self {
         match status {
             "PAUSED" => Self::Paused,
             "STOP" => Self::ShutDown,
@@ -132,8 +132,8 @@ pub struct RunningMap {
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Plan {
     /// The kind of change: none, runtime, reload or start.
-    pub change: Change,
-    /// The runtime steps. This is empty unless `change` is [`Change::Runtime`].
+    pub change: ApplyMethod,
+    /// The runtime steps. This is empty unless `change` is [`ApplyMethod::Runtime`].
     pub steps: Vec<Step>,
     /// A user-facing explanation of why this kind of change is needed.
     pub reason: String,
@@ -142,7 +142,7 @@ pub struct Plan {
 }
 
 impl Plan {
-    pub(crate) fn whole(change: Change, reason: impl Into<String>) -> Self {
+    pub(crate) fn without_steps(change: ApplyMethod, reason: impl Into<String>) -> Self {
         Self {
             change,
             steps: Vec::new(),
@@ -153,12 +153,12 @@ impl Plan {
 
     /// Appends runtime `steps` and their `reason`.
     #[must_use]
-    pub(crate) fn and(mut self, steps: Vec<Step>, reason: &str) -> Self {
+    pub(crate) fn with_steps(mut self, steps: Vec<Step>, reason: &str) -> Self {
         self.reason = match self.change {
-            Change::Runtime => format!("{}; {reason}", self.reason),
+            ApplyMethod::Runtime => format!("{}; {reason}", self.reason),
             _ => reason.to_owned(),
         };
-        self.change = Change::Runtime;
+        self.change = ApplyMethod::Runtime;
         self.steps.extend(steps);
         self
     }
@@ -166,36 +166,36 @@ impl Plan {
     /// Escalates the plan to a reload for `reason`, unless it already starts a new process.
     #[must_use]
     pub fn into_reload(self, reason: &str) -> Self {
-        if self.change >= Change::Reload {
+        if self.change >= ApplyMethod::Reload {
             return self;
         }
         Self {
             drift: self.drift,
-            ..Self::whole(Change::Reload, reason)
+            ..Self::without_steps(ApplyMethod::Reload, reason)
         }
     }
 }
 
 /// The steps and drift collected while planning.
 #[derive(Debug, Default)]
-struct Draft {
+struct PlanBuilder {
     steps: Vec<Step>,
     drift: Vec<String>,
 }
 
-impl Draft {
+impl PlanBuilder {
     /// Adds the steps that create a server and put it in the state `admin`. HAProxy creates servers in maintenance
     /// mode.
     fn add_server(
         &mut self,
-        target: Target,
+        target: ServerRef,
         args: Vec<String>,
         is_checked: bool,
         admin: AdminState,
     ) {
         self.steps.push(Step::AddServer {
             target: target.clone(),
-            words: args,
+            args,
             is_checked,
         });
         if admin != AdminState::Maint {
@@ -207,7 +207,7 @@ impl Draft {
     /// Adds the steps that remove a backend and its `servers`.
     fn remove_backend<'s>(&mut self, name: &str, servers: impl Iterator<Item = &'s str>) {
         self.steps.push(Step::RemoveBackend(name.to_owned()));
-        let servers = servers.map(|server| Step::RemoveServer(Target::new(name, server)));
+        let servers = servers.map(|server| Step::RemoveServer(ServerRef::new(name, server)));
         self.steps.extend(servers);
     }
 
@@ -215,7 +215,7 @@ impl Draft {
     ///
     /// # Errors
     /// Returns a reload reason if a step cannot be expressed as a Runtime API command.
-    fn in_order(mut self) -> Result<Self, String> {
+    fn ordered(mut self) -> Result<Self, String> {
         self.steps.sort_by_key(|step| match step {
             Step::RemoveServer(_) => 2,
             Step::RemoveBackend(_) | Step::RemoveCertificate { .. } => 1,
@@ -234,20 +234,20 @@ impl Draft {
         let is_server =
             |step: &&Step| matches!(step, Step::AddServer { .. } | Step::RemoveServer(_));
         let servers = self.steps.iter().filter(is_server).count();
-        if servers > MOST_SERVERS {
+        if servers > MAX_RUNTIME_SERVER_CHANGES {
             let reason = format!("{servers} servers are added or removed, which is faster with a reload");
             return Plan {
                 drift: self.drift,
-                ..Plan::whole(Change::Reload, reason)
+                ..Plan::without_steps(ApplyMethod::Reload, reason)
             };
         }
         let (change, reason) = match (self.steps.as_slice(), is_unchanged) {
-            ([], true) => (Change::Nothing, "HAProxy already runs this configuration".to_owned()),
-            ([], false) => (Change::Nothing, "HAProxy is already in the desired state".to_owned()),
+            ([], true) => (ApplyMethod::Nothing, "HAProxy already runs this configuration".to_owned()),
+            ([], false) => (ApplyMethod::Nothing, "HAProxy is already in the desired state".to_owned()),
             (steps, _) => {
                 // An override can require steps without changing the configuration, and is not drift.
                 let is_drift = is_unchanged && !self.drift.is_empty();
-                (Change::Runtime, reason(steps, is_drift))
+                (ApplyMethod::Runtime, summarize(steps, is_drift))
             }
         };
         Plan {
@@ -260,41 +260,41 @@ impl Draft {
 }
 
 /// Returns the least disruptive plan from `running` to `desired`. `running` is `None` if HAProxy is not running.
-pub fn plan(running: Option<&Running>, desired: &Rendered) -> Plan {
+pub fn plan(running: Option<&RuntimeState>, desired: &RenderedConfig) -> Plan {
     let Some(running) = running else {
-        return Plan::whole(Change::Start, "HAProxy is not running");
+        return Plan::without_steps(ApplyMethod::Start, "HAProxy is not running");
     };
     let Some(applied) = &running.applied else {
-        return Plan::whole(Change::Reload, "the running configuration is unknown");
+        return Plan::without_steps(ApplyMethod::Reload, "the running configuration is unknown");
     };
     let is_unchanged = desired.digest() == applied.digest;
     // An older agent may have computed a different reload signature for the same text, so equal digests take
     // precedence.
-    if !is_unchanged && let Some(reason) = backends::obstacle(applied, desired, running.version) {
-        return Plan::whole(Change::Reload, reason);
+    if !is_unchanged && let Some(reason) = backends::reload_reason(applied, desired, running.version) {
+        return Plan::without_steps(ApplyMethod::Reload, reason);
     }
-    match draft(running, applied, desired) {
+    match collect_steps(running, applied, desired) {
         Ok(builder) => builder.into_plan(is_unchanged),
-        Err(reason) => Plan::whole(Change::Reload, reason),
+        Err(reason) => Plan::without_steps(ApplyMethod::Reload, reason),
     }
 }
 
 /// Collects all runtime steps, or returns the reason why a reload is required.
-fn draft(running: &Running, applied: &Known, desired: &Rendered) -> Result<Draft, String> {
+fn collect_steps(running: &RuntimeState, applied: &AppliedConfig, desired: &RenderedConfig) -> Result<PlanBuilder, String> {
     let is_unchanged = desired.digest() == applied.digest;
-    let mut builder = Draft::default();
+    let mut builder = PlanBuilder::default();
     limits::compare(&mut builder, running, desired, is_unchanged)?;
     servers::compare(&mut builder, running, applied, desired)?;
-    text::compare(&mut builder, running, applied, desired)?;
+    raw_servers::compare(&mut builder, running, applied, desired)?;
     maps::compare(&mut builder, &running.maps, desired, is_unchanged)?;
     backends::remove(&mut builder, running, applied, desired);
-    files::compare(&mut builder, &applied.given, &running.given, desired);
+    files::compare(&mut builder, &applied.given, &running.attached_files, desired);
     certificates::compare(&mut builder, running, applied, desired)?;
-    builder.in_order()
+    builder.ordered()
 }
 
 /// Summarizes `steps` for the plan's reason.
-fn reason(steps: &[Step], is_drift: bool) -> String {
+fn summarize(steps: &[Step], is_drift: bool) -> String {
     let mut kinds: Vec<_> = steps.iter().map(Step::subject).collect();
     kinds.sort_unstable();
     kinds.dedup();

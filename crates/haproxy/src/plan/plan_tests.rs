@@ -7,7 +7,7 @@ use crate::sandbox::Sandbox;
 
 use super::*;
 
-fn rendered(servers: &str) -> Rendered {
+fn rendered(servers: &str) -> RenderedConfig {
     let text = format!("version: 1\nbackends:\n- name: app\n  servers: [{servers}]\n");
     crate::render::render(&load(&text).unwrap().spec, &node(), &Sandbox::none()).unwrap()
 }
@@ -15,12 +15,12 @@ fn rendered(servers: &str) -> Rendered {
 const V26: Version = DYNAMIC_SERVERS;
 const A: &str = "{name: a, address: 192.0.2.1, port: 80, weight: 10}";
 
-fn running(servers: &str, rows: &[&str]) -> Running {
+fn running(servers: &str, rows: &[&str]) -> RuntimeState {
     let previous = rendered(servers);
     let header = "1\n# be_id be_name srv_id srv_name srv_addr srv_op_state srv_admin_state srv_uweight srv_fqdn srv_port srv_check_state\n";
-    Running {
+    RuntimeState {
         servers: ServersState::parse(&format!("{header}{}\n", rows.join("\n"))).unwrap(),
-        ..Running::unasked(V26, Some(Known::of(&previous).into()))
+        ..RuntimeState::unqueried(V26, Some(AppliedConfig::new(&previous).into()))
     }
 }
 
@@ -30,12 +30,12 @@ fn unchanged_config_needs_no_steps() {
         Some(&running(A, &["1 app 1 a 192.0.2.1 2 0 10 - 80"])),
         &rendered(A),
     );
-    assert_eq!((result.change, result.steps.len()), (Change::Nothing, 0));
+    assert_eq!((result.change, result.steps.len()), (ApplyMethod::Nothing, 0));
 }
 
 #[test]
 fn stopped_haproxy_is_started() {
-    assert_eq!(plan(None, &rendered(A)).change, Change::Start);
+    assert_eq!(plan(None, &rendered(A)).change, ApplyMethod::Start);
 }
 
 #[test]
@@ -49,7 +49,7 @@ fn address_and_weight_change_at_runtime() {
         "1 app 2 b 2001:db8::1 2 0 1 - 80",
     ];
     let result = plan(Some(&running(&previous, &rows)), &desired);
-    assert_eq!(result.change, Change::Runtime);
+    assert_eq!(result.change, ApplyMethod::Runtime);
     let steps: Vec<_> = result.steps.iter().map(ToString::to_string).collect();
     assert_eq!(
         steps,
@@ -76,16 +76,16 @@ fn reordering_known_backups_needs_reload() {
     let rows = rows.each_ref().map(String::as_str);
     let mut running = running(&backups(&["a", "b"]), &rows);
     let change =
-        |running: &Running, names: &[&str]| plan(Some(running), &rendered(&backups(names))).change;
-    assert_eq!(change(&running, &["a", "b"]), Change::Nothing);
-    assert_eq!(change(&running, &["a", "b", "c"]), Change::Runtime);
-    assert_eq!(change(&running, &["a", "c", "b"]), Change::Reload);
-    assert_eq!(change(&running, &["b", "a"]), Change::Reload);
+        |running: &RuntimeState, names: &[&str]| plan(Some(running), &rendered(&backups(names))).change;
+    assert_eq!(change(&running, &["a", "b"]), ApplyMethod::Nothing);
+    assert_eq!(change(&running, &["a", "b", "c"]), ApplyMethod::Runtime);
+    assert_eq!(change(&running, &["a", "c", "b"]), ApplyMethod::Reload);
+    assert_eq!(change(&running, &["b", "a"]), ApplyMethod::Reload);
     // Older agents rendered backups in name order and did not record the order.
-    let mut applied = Known::clone(running.applied.as_deref().unwrap());
+    let mut applied = AppliedConfig::clone(running.applied.as_deref().unwrap());
     applied.backups = None;
     running.applied = Some(applied.into());
-    assert_eq!(change(&running, &["b", "a"]), Change::Nothing);
+    assert_eq!(change(&running, &["b", "a"]), ApplyMethod::Nothing);
 }
 
 #[test]
@@ -94,7 +94,7 @@ fn manual_weight_change_is_reverted() {
         Some(&running(A, &["1 app 1 a 192.0.2.1 2 0 99 - 80"])),
         &rendered(A),
     );
-    assert_eq!(result.change, Change::Runtime);
+    assert_eq!(result.change, ApplyMethod::Runtime);
     assert!(result.reason.contains("drift"), "{}", result.reason);
 }
 
@@ -105,7 +105,7 @@ fn runtime_state_overrides_applied_config() {
         Some(&running(A, &["1 app 1 a 192.0.2.9 2 0 10 - 80"])),
         &rendered(moved),
     );
-    assert_eq!(result.change, Change::Nothing);
+    assert_eq!(result.change, ApplyMethod::Nothing);
 }
 
 #[test]
@@ -113,7 +113,7 @@ fn servers_are_added_and_removed_at_runtime() {
     let rows = ["1 app 1 a 192.0.2.1 2 0 10 - 80"];
     let two_servers = format!("{A}, {{name: b, address: 192.0.2.2, port: 80, maxconn: 9}}");
     let result = plan(Some(&running(A, &rows)), &rendered(&two_servers));
-    assert_eq!(result.change, Change::Runtime, "{result:?}");
+    assert_eq!(result.change, ApplyMethod::Runtime, "{result:?}");
     assert_eq!(result.drift, [""; 0]);
     let steps: Vec<_> = result.steps.iter().map(ToString::to_string).collect();
     assert_eq!(steps, ["add server app/b", "set state of app/b to ready"]);
@@ -123,12 +123,12 @@ fn servers_are_added_and_removed_at_runtime() {
     );
     let both = [rows[0], "1 app 2 b 192.0.2.2 2 0 100 - 80"];
     let result = plan(Some(&running(&two_servers, &both)), &rendered(A));
-    assert_eq!(result.steps, [Step::RemoveServer(Target::new("app", "b"))]);
-    let old = Running {
+    assert_eq!(result.steps, [Step::RemoveServer(ServerRef::new("app", "b"))]);
+    let old = RuntimeState {
         version: Version::OLDEST,
         ..running(A, &rows)
     };
-    assert_eq!(plan(Some(&old), &rendered(&two_servers)).change, Change::Reload);
+    assert_eq!(plan(Some(&old), &rendered(&two_servers)).change, ApplyMethod::Reload);
 }
 
 #[test]
@@ -158,7 +158,7 @@ fn drift_is_reverted_and_reported() {
     ];
     for (rows, expected) in cases {
         let result = plan(Some(&running(A, rows)), &rendered(A));
-        assert_eq!(result.change, Change::Runtime, "{expected}: {result:?}");
+        assert_eq!(result.change, ApplyMethod::Runtime, "{expected}: {result:?}");
         assert_eq!(result.drift.len(), 1, "{expected}");
         assert!(result.drift[0].contains(expected), "{:?}", result.drift);
         assert!(result.reason.contains("drift"), "{}", result.reason);
@@ -166,7 +166,7 @@ fn drift_is_reverted_and_reported() {
     let mut desired = rendered(A);
     assert!(desired.set_admin("app", "a", crate::runtime::AdminState::Maint));
     let result = plan(Some(&running(A, cases[0].0)), &desired);
-    assert_eq!(result.change, Change::Nothing, "a requested state is not drift: {result:?}");
+    assert_eq!(result.change, ApplyMethod::Nothing, "a requested state is not drift: {result:?}");
 }
 
 #[test]
@@ -175,54 +175,54 @@ fn requested_drain_is_not_drift() {
     let mut desired = rendered(A);
     assert!(desired.set_admin("app", "a", crate::runtime::AdminState::Drain));
     let result = plan(Some(&running(A, &[row])), &desired);
-    assert_eq!((result.change, result.drift.len()), (Change::Runtime, 0));
+    assert_eq!((result.change, result.drift.len()), (ApplyMethod::Runtime, 0));
     assert!(!result.reason.contains("drift"), "{}", result.reason);
 }
 
-fn checked(check: &str) -> Rendered {
+fn rendered_with_check(check: &str) -> RenderedConfig {
     let text = format!("version: 1\nbackends:\n- {{name: app, servers: [{A}]{check}}}\n");
     crate::render::render(&load(&text).unwrap().spec, &node(), &Sandbox::none()).unwrap()
 }
 
 /// Returns the state of a process that was started with `loaded` and then updated to `current`, and whose server has
 /// the `srv_check_state` `bits`.
-fn checking(loaded: &Rendered, current: &Rendered, bits: u8) -> Running {
-    Running {
-        applied: Some(Known::of(loaded).brought_to(current).into()),
+fn running_with_check(loaded: &RenderedConfig, current: &RenderedConfig, bits: u8) -> RuntimeState {
+    RuntimeState {
+        applied: Some(AppliedConfig::new(loaded).updated_to(current).into()),
         ..running(A, &[&format!("1 app 1 a 192.0.2.1 2 0 10 - 80 {bits}")])
     }
 }
 
 #[test]
 fn loaded_checks_are_toggled_at_runtime() {
-    let (off, on) = (checked(""), checked(", health_check: {type: http}"));
-    let other = checked(", health_check: {type: http, path: /x}");
-    let outcome = |running: &Running, desired: &Rendered| {
+    let (off, on) = (rendered_with_check(""), rendered_with_check(", health_check: {type: http}"));
+    let other = rendered_with_check(", health_check: {type: http, path: /x}");
+    let outcome = |running: &RuntimeState, desired: &RenderedConfig| {
         let result = plan(Some(running), desired);
         assert_eq!(result.drift, [""; 0]);
         let steps: Vec<_> = result.steps.iter().map(ToString::to_string).collect();
         match result.change {
-            Change::Reload => result.reason,
+            ApplyMethod::Reload => result.reason,
             _ => steps.join(", "),
         }
     };
     let disable = "disable health check of app/a";
     let enable = "enable health check of app/a";
     let unloaded = "HAProxy has not loaded the health check of";
-    assert_eq!(outcome(&checking(&on, &on, 6), &off), disable);
-    assert_eq!(outcome(&checking(&on, &off, 2), &off), "");
-    assert_eq!(outcome(&checking(&on, &off, 2), &on), enable);
-    assert!(outcome(&checking(&on, &off, 2), &other).contains(unloaded));
-    assert!(outcome(&checking(&on, &on, 6), &other).contains(unloaded));
-    assert!(outcome(&checking(&off, &off, 0), &on).contains(unloaded));
+    assert_eq!(outcome(&running_with_check(&on, &on, 6), &off), disable);
+    assert_eq!(outcome(&running_with_check(&on, &off, 2), &off), "");
+    assert_eq!(outcome(&running_with_check(&on, &off, 2), &on), enable);
+    assert!(outcome(&running_with_check(&on, &off, 2), &other).contains(unloaded));
+    assert!(outcome(&running_with_check(&on, &on, 6), &other).contains(unloaded));
+    assert!(outcome(&running_with_check(&off, &off, 0), &on).contains(unloaded));
     // The server was added while checks were disabled.
-    assert!(outcome(&checking(&on, &off, 0), &on).contains(unloaded));
+    assert!(outcome(&running_with_check(&on, &off, 0), &on).contains(unloaded));
 }
 
 #[test]
 fn unchecked_server_is_marked_up() {
-    let off = checked("");
-    let mut down = checking(&off, &off, 0);
+    let off = rendered_with_check("");
+    let mut down = running_with_check(&off, &off, 0);
     down.servers = running(A, &["1 app 1 a 192.0.2.1 0 0 10 - 80 0"]).servers;
     let result = plan(Some(&down), &off);
     assert_eq!(result.steps[0].to_string(), "mark app/a as up");
@@ -241,21 +241,21 @@ fn maxconn_change_needs_no_reload_and_is_not_drift() {
         "1 app 1 a 192.0.2.1 2 0 100 - 80",
         "1 app 2 b 192.0.2.2 2 0 100 b.example.com 80",
     ];
-    let targets = ["a", "b"].map(|name| Target::new("app", name));
-    let running = |limits: [u32; 2]| Running {
+    let targets = ["a", "b"].map(|name| ServerRef::new("app", name));
+    let running = |limits: [u32; 2]| RuntimeState {
         server_limits: targets.iter().cloned().zip(limits).collect(),
         ..running(&servers(9), &rows)
     };
     let result = plan(Some(&running([9, 9])), &rendered(&servers(5)));
-    let limit = |target| Step::LimitServer {
+    let limit = |target| Step::SetServerMaxconn {
         target,
         maxconn: Some(5),
     };
     assert_eq!(result.steps, targets.clone().map(limit));
-    assert_eq!((result.change, result.drift.len()), (Change::Runtime, 0));
+    assert_eq!((result.change, result.drift.len()), (ApplyMethod::Runtime, 0));
     let previous = rendered(&servers(9));
-    let applied = Known::of(&previous);
-    let incremental = between(&previous, &rendered(&servers(5)), &applied, &BTreeMap::new());
+    let applied = AppliedConfig::new(&previous);
+    let incremental = plan_incrementally(&previous, &rendered(&servers(5)), &applied, &BTreeMap::new());
     assert_eq!(incremental.unwrap().steps, result.steps);
     let drifted = plan(Some(&running([9, 3])), &rendered(&servers(9)));
     assert_eq!((drifted.steps.len(), drifted.drift.len()), (1, 1));
@@ -270,7 +270,7 @@ fn other_changes_reload_with_a_reason() {
     let rows = ["1 app 1 a 192.0.2.1 2 0 10 - 80"];
     let backup = "{name: a, address: 192.0.2.1, port: 80, weight: 10, backup: true}";
     let result = plan(Some(&running(A, &rows)), &rendered(backup));
-    assert_eq!(result.change, Change::Reload);
+    assert_eq!(result.change, ApplyMethod::Reload);
     let expected = "settings of app/a other than address, weight and maxconn changed; renaming the server would avoid the reload";
     assert_eq!(result.reason, expected);
 
@@ -278,26 +278,26 @@ fn other_changes_reload_with_a_reason() {
     let result = plan(Some(&running(A, &rows)), &rendered(&local));
     assert_eq!(result.reason, "backend app changed");
 
-    let unknown = Running {
+    let unknown = RuntimeState {
         applied: None,
         ..running(A, &rows)
     };
-    assert_eq!(plan(Some(&unknown), &rendered(A)).change, Change::Reload);
+    assert_eq!(plan(Some(&unknown), &rendered(A)).change, ApplyMethod::Reload);
 }
 
 /// Renders a configuration with the fleet certificate `pem`, whose fingerprint is `sha1`.
-fn with_certificate(pem: &str, sha1: &str) -> Rendered {
-    use crate::certificates::{FleetCertificate, Held};
+fn with_certificate(pem: &str, sha1: &str) -> RenderedConfig {
+    use crate::certificates::{FleetCertificate, InstalledCertificates};
     use hafleet_model::secrets::{CertificateName, Confidential};
     let certificate = FleetCertificate {
         name: CertificateName::new("www").unwrap(),
         pem: Confidential::new(pem),
         sha1: sha1.into(),
     };
-    let held = Held::nothing_in(std::path::Path::new("/data")).with(vec![certificate]);
+    let held = InstalledCertificates::empty_in(std::path::Path::new("/data")).replaced_with(vec![certificate]);
     let text = "version: 1\nfrontends: [{name: web, binds: [{port: 443, tls: {certificates: [www]}}], default_backend: app}]\nbackends: [{name: app}]\n";
     let node = node();
-    let machine = crate::render::Machine::default();
+    let machine = crate::render::HaproxyPlatform::default();
     crate::render::render_with(
         &load(text).unwrap().spec,
         &node,
@@ -309,11 +309,11 @@ fn with_certificate(pem: &str, sha1: &str) -> Rendered {
     .unwrap()
 }
 
-fn serving(previous: &Rendered, sha1: Option<Option<&str>>) -> Running {
+fn serving(previous: &RenderedConfig, sha1: Option<Option<&str>>) -> RuntimeState {
     let served = sha1.map(|sha1| ("/data/www".to_owned(), sha1.map(str::to_owned)));
-    Running {
+    RuntimeState {
         certificates: served.into_iter().collect(),
-        ..Running::unasked(V26, Some(Known::of(previous).into()))
+        ..RuntimeState::unqueried(V26, Some(AppliedConfig::new(previous).into()))
     }
 }
 
@@ -321,7 +321,7 @@ fn serving(previous: &Rendered, sha1: Option<Option<&str>>) -> Running {
 fn loaded_certificate_is_replaced_at_runtime() {
     let previous = with_certificate("one", "aa");
     let same = plan(Some(&serving(&previous, Some(Some("AA")))), &previous);
-    assert_eq!(same.change, Change::Nothing, "{same:?}");
+    assert_eq!(same.change, ApplyMethod::Nothing, "{same:?}");
     let cases = [
         (
             "new certificate",
@@ -338,15 +338,15 @@ fn loaded_certificate_is_replaced_at_runtime() {
     ];
     for (case, desired, served) in cases {
         let result = plan(Some(&serving(&previous, served)), &desired);
-        assert_eq!(result.change, Change::Runtime, "{case}: {result:?}");
+        assert_eq!(result.change, ApplyMethod::Runtime, "{case}: {result:?}");
         assert_eq!(result.steps[0].to_string(), "replace certificate www");
     }
     let unloaded = plan(Some(&serving(&previous, Some(None))), &previous);
-    assert_eq!(unloaded.change, Change::Reload, "{unloaded:?}");
+    assert_eq!(unloaded.change, ApplyMethod::Reload, "{unloaded:?}");
 }
 
 /// Renders a `haproxy_cfg` spec with the given server `overrides`.
-fn whole(overrides: &[(&str, AdminState)]) -> Rendered {
+fn raw_config(overrides: &[(&str, AdminState)]) -> RenderedConfig {
     let text = "version: 1\nhaproxy_cfg: |\n  backend app\n    server a 192.0.2.1:80\n    server b 192.0.2.2:80 disabled\n";
     let mut rendered =
         crate::render::render(&load(text).unwrap().spec, &node(), &Sandbox::none()).unwrap();
@@ -357,14 +357,14 @@ fn whole(overrides: &[(&str, AdminState)]) -> Rendered {
 }
 
 /// Plans the change from `previous` to `desired`, given the `srv_admin_state` `bits` of the two servers.
-fn planned_in_text(previous: &Rendered, bits: [u32; 2], desired: &Rendered) -> Plan {
+fn plan_raw_servers(previous: &RenderedConfig, bits: [u32; 2], desired: &RenderedConfig) -> Plan {
     let [a, b] = bits;
     let rows = [
         format!("1 app 1 a 192.0.2.1 2 {a} 1 - 80"),
         format!("1 app 2 b 192.0.2.2 0 {b} 1 - 80"),
     ];
-    let running = Running {
-        applied: Some(Known::of(previous).into()),
+    let running = RuntimeState {
+        applied: Some(AppliedConfig::new(previous).into()),
         ..running("", &[rows[0].as_str(), rows[1].as_str()])
     };
     plan(Some(&running), desired)
@@ -372,8 +372,8 @@ fn planned_in_text(previous: &Rendered, bits: [u32; 2], desired: &Rendered) -> P
 
 #[test]
 fn raw_server_overrides_apply_and_revert_at_runtime() {
-    let (none, drained) = (whole(&[]), whole(&[("a", AdminState::Drain)]));
-    let maint = whole(&[("a", AdminState::Maint)]);
+    let (none, drained) = (raw_config(&[]), raw_config(&[("a", AdminState::Drain)]));
+    let maint = raw_config(&[("a", AdminState::Maint)]);
     let cases = [
         (
             &none,
@@ -398,12 +398,12 @@ fn raw_server_overrides_apply_and_revert_at_runtime() {
         (&none, [8, 0], &none, vec![]),
     ];
     for (previous, bits, desired, commands) in cases {
-        let result = planned_in_text(previous, bits, desired);
+        let result = plan_raw_servers(previous, bits, desired);
         let steps = result.steps.iter().map(|step| step.command().unwrap());
         let steps: Vec<_> = steps.map(|command| command.to_string()).collect();
         assert_eq!(steps, commands, "{result:#?}");
         assert!(
-            result.drift.is_empty() && result.change != Change::Reload,
+            result.drift.is_empty() && result.change != ApplyMethod::Reload,
             "{result:#?}"
         );
     }
@@ -411,13 +411,13 @@ fn raw_server_overrides_apply_and_revert_at_runtime() {
 
 #[test]
 fn externally_reverted_override_is_drift() {
-    let drained = whole(&[("a", AdminState::Drain)]);
-    let result = planned_in_text(&drained, [0, 5], &drained);
+    let drained = raw_config(&[("a", AdminState::Drain)]);
+    let result = plan_raw_servers(&drained, [0, 5], &drained);
     assert_eq!(result.drift, ["app/a is in state ready"]);
     assert_eq!(result.steps.len(), 1);
     // The server line has `disabled`, so lifting the override restores maintenance mode.
-    let overridden = whole(&[("b", AdminState::Drain)]);
-    let result = planned_in_text(&overridden, [0, 8], &whole(&[]));
+    let overridden = raw_config(&[("b", AdminState::Drain)]);
+    let result = plan_raw_servers(&overridden, [0, 8], &raw_config(&[]));
     assert!(
         matches!(
             &result.steps[..],

@@ -1,8 +1,8 @@
 //! Plans runtime changes to servers.
 
-use super::checks::Checks;
-use super::{DYNAMIC_SERVERS, Draft, Known, Running, Step, Target, backends};
-use crate::render::{RawServer, Rendered, RenderedBackend, RenderedServer};
+use super::checks::HealthChecks;
+use super::{DYNAMIC_SERVERS, PlanBuilder, AppliedConfig, RuntimeState, Step, ServerRef, backends};
+use crate::render::{RawServer, RenderedConfig, RenderedBackend, RenderedServer};
 use crate::runtime::{AdminState, ServerState};
 
 /// Adds the steps that reconcile the running servers with `desired`.
@@ -10,10 +10,10 @@ use crate::runtime::{AdminState, ServerState};
 /// # Errors
 /// Returns the reason why a reload is required.
 pub(super) fn compare(
-    builder: &mut Draft,
-    running: &Running,
-    applied: &Known,
-    desired: &Rendered,
+    builder: &mut PlanBuilder,
+    running: &RuntimeState,
+    applied: &AppliedConfig,
+    desired: &RenderedConfig,
 ) -> Result<(), String> {
     let is_unchanged = desired.digest() == applied.digest;
     for backend in desired.backends() {
@@ -21,21 +21,21 @@ pub(super) fn compare(
             backends::add(builder, backend)?;
             continue;
         }
-        in_order(applied, backend)?;
+        check_backup_order(applied, backend)?;
         let forms = applied.servers.forms(&backend.name);
-        let checks = Checks::of(applied, backend)?;
+        let checks = HealthChecks::for_backend(applied, backend)?;
         for server in &backend.servers {
             let form = forms.get(&*server.name).copied();
             match running.servers.get(&server.backend, &server.name) {
                 None => add(builder, running, server, form.is_some())?,
                 // An older agent may have recorded the same form in a different spelling.
-                Some(state) if form == Some(&*server.form) || (is_unchanged && form.is_some()) => {
-                    let history = Before {
-                        is_same: is_unchanged,
-                        is_warming: running.warming.has(server),
+                Some(state) if form == Some(&*server.fixed_options) || (is_unchanged && form.is_some()) => {
+                    let history = ServerHistory {
+                        is_unchanged,
+                        is_in_slow_start: running.slow_starts.contains(server),
                         admin: applied.admin(server),
                     };
-                    change(builder, server, state, history);
+                    compare_server(builder, server, state, history);
                     checks.compare(builder, server, state)?;
                 }
                 Some(_) if form.is_some() => {
@@ -43,13 +43,13 @@ pub(super) fn compare(
                         true => "; renaming the server would avoid the reload",
                         false => "",
                     };
-                    let target = Target::of(server);
+                    let target = ServerRef::for_server(server);
                     return Err(format!(
                         "settings of {target} other than address, weight and maxconn changed{hint}"
                     ));
                 }
                 Some(_) => {
-                    let target = Target::of(server);
+                    let target = ServerRef::for_server(server);
                     return Err(format!(
                         "server {target} already exists with unknown settings"
                     ));
@@ -59,8 +59,8 @@ pub(super) fn compare(
         let was_applied = |name: &str| forms.contains_key(name);
         remove(builder, running, backend, was_applied)?;
     }
-    for server in desired.written() {
-        ask_written(builder, running, applied, server);
+    for server in desired.raw_servers() {
+        compare_raw_override(builder, running, applied, server);
     }
     Ok(())
 }
@@ -69,7 +69,7 @@ pub(super) fn compare(
 ///
 /// # Errors
 /// Returns a reload reason if the order would differ.
-fn in_order(applied: &Known, desired: &RenderedBackend) -> Result<(), String> {
+fn check_backup_order(applied: &AppliedConfig, desired: &RenderedBackend) -> Result<(), String> {
     let Some(applied) = &applied.backups else {
         return Ok(());
     };
@@ -89,19 +89,19 @@ fn in_order(applied: &Known, desired: &RenderedBackend) -> Result<(), String> {
 
 /// Applies an override to a raw server, or reverts it once it is lifted. The server's other runtime state is left
 /// alone.
-fn ask_written(builder: &mut Draft, running: &Running, applied: &Known, server: &RawServer) {
-    let previous = applied.asked_of_written(server);
+fn compare_raw_override(builder: &mut PlanBuilder, running: &RuntimeState, applied: &AppliedConfig, server: &RawServer) {
+    let previous = applied.raw_server_override(server);
     // The server or its backend may be inside an `.if` block whose condition is false on this node.
     let state = running.servers.get(&server.backend, &server.name);
-    let (Some(state), Some(desired)) = (state, server.asked.or(previous.map(|_| server.own))) else {
+    let (Some(state), Some(desired)) = (state, server.admin_override.or(previous.map(|_| server.configured_state))) else {
         return;
     };
     let actual = state.admin();
     if actual == desired {
         return;
     }
-    let target = Target::new(&server.backend, &server.name);
-    if previous == server.asked {
+    let target = ServerRef::new(&server.backend, &server.name);
+    if previous == server.admin_override {
         let actual = actual.as_str();
         builder.drift.push(format!("{target} is in state {actual}"));
     }
@@ -112,14 +112,14 @@ fn ask_written(builder: &mut Draft, running: &Running, applied: &Known, server: 
 }
 
 fn add(
-    builder: &mut Draft,
-    running: &Running,
+    builder: &mut PlanBuilder,
+    running: &RuntimeState,
     server: &RenderedServer,
     was_applied: bool,
 ) -> Result<(), String> {
-    let target = Target::of(server);
+    let target = ServerRef::for_server(server);
     let args = server
-        .words()
+        .args()
         .filter(|_| running.version >= DYNAMIC_SERVERS);
     let Some(args) = args else {
         return Err(format!(
@@ -136,22 +136,22 @@ fn add(
 
 /// Facts about a server that HAProxy does not report.
 #[derive(Debug, Clone, Copy)]
-struct Before {
+struct ServerHistory {
     /// Whether the desired configuration equals the applied one.
-    is_same: bool,
+    is_unchanged: bool,
     /// Whether the agent is ramping up the server's weight.
-    is_warming: bool,
+    is_in_slow_start: bool,
     /// The admin state that was last requested.
     admin: AdminState,
 }
 
-fn change(builder: &mut Draft, server: &RenderedServer, state: &ServerState, history: Before) {
-    let target = || Target::of(server);
+fn compare_server(builder: &mut PlanBuilder, server: &RenderedServer, state: &ServerState, history: ServerHistory) {
+    let target = || ServerRef::for_server(server);
     let new_address = server
         .address
         .filter(|desired| state.address != Some(*desired) || state.port != server.port);
     if let Some(address) = new_address {
-        if history.is_same {
+        if history.is_unchanged {
             let actual = state.address.map_or("-".to_owned(), |actual| actual.to_string());
             builder.drift.push(format!(
                 "the address of {} was changed to {actual} port {}",
@@ -165,12 +165,12 @@ fn change(builder: &mut Draft, server: &RenderedServer, state: &ServerState, his
             port: server.port,
         });
         // Failed checks of the old address say nothing about the new one.
-        if server.is_checked && state.is_held_down() {
+        if server.is_checked && state.is_down() {
             builder.steps.push(Step::MarkUp { target: target() });
         }
     }
-    if server.is_weight_ours && !history.is_warming && state.weight != server.weight {
-        if history.is_same {
+    if server.can_set_weight && !history.is_in_slow_start && state.weight != server.weight {
+        if history.is_unchanged {
             let (expected, actual) = (server.weight, state.weight);
             builder.drift.push(format!(
                 "the weight of {} was changed from {expected} to {actual}",
@@ -196,22 +196,22 @@ fn change(builder: &mut Draft, server: &RenderedServer, state: &ServerState, his
 
 /// Removes servers that are not in the spec, provided that the spec defines all servers of the backend.
 fn remove(
-    builder: &mut Draft,
-    running: &Running,
+    builder: &mut PlanBuilder,
+    running: &RuntimeState,
     backend: &RenderedBackend,
     was_applied: impl Fn(&str) -> bool,
 ) -> Result<(), String> {
     if !backend.is_dynamic {
         return Ok(());
     }
-    for state in running.servers.of_backend(&backend.name) {
+    for state in running.servers.in_backend(&backend.name) {
         let position = backend
             .servers
             .binary_search_by(|server| (*server.name).cmp(&*state.name));
         if position.is_ok() {
             continue;
         }
-        let target = Target::new(&backend.name, &state.name);
+        let target = ServerRef::new(&backend.name, &state.name);
         if running.version < DYNAMIC_SERVERS {
             return Err(format!(
                 "server {target} cannot be removed at runtime in HAProxy {}",

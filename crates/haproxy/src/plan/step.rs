@@ -3,21 +3,21 @@
 use std::fmt;
 use std::net::{IpAddr, SocketAddr};
 
-use crate::certificates::HeldCertificate;
-use crate::patterns::Edit;
+use crate::certificates::InstalledCertificate;
+use crate::patterns::PatternEdit;
 use crate::render::RenderedServer;
 use crate::runtime::{AdminState, Command, CommandError, MapEntry};
 
 /// A reference to a server in the syntax of the Runtime API: `BACKEND/SERVER`.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
-pub struct Target(String);
+pub struct ServerRef(String);
 
-impl Target {
+impl ServerRef {
     pub fn new(backend: &str, name: &str) -> Self {
         Self(format!("{backend}/{name}"))
     }
 
-    pub(crate) fn of(server: &RenderedServer) -> Self {
+    pub(crate) fn for_server(server: &RenderedServer) -> Self {
         Self::new(&server.backend, &server.name)
     }
 
@@ -27,7 +27,7 @@ impl Target {
     }
 }
 
-impl fmt::Display for Target {
+impl fmt::Display for ServerRef {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(&self.0)
     }
@@ -35,14 +35,14 @@ impl fmt::Display for Target {
 
 /// A reference to a map of the running process.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct MapName {
+pub struct MapRef {
     pub name: String,
     /// The ID used in commands.
     pub id: u32,
 }
 
-impl MapName {
-    fn word(&self) -> String {
+impl MapRef {
+    fn command_arg(&self) -> String {
         format!("#{}", self.id)
     }
 
@@ -66,50 +66,50 @@ const NETWORKS: &str = "networks";
 pub enum Step {
     /// Redirects a server's traffic and health checks to another address (`set server … addr … port …`).
     SetAddress {
-        target: Target,
+        target: ServerRef,
         address: IpAddr,
         port: u16,
     },
     /// Changes a server's weight (`set server … weight …`).
     SetWeight {
-        target: Target,
+        target: ServerRef,
         /// The new weight, from 0 to 256.
         weight: u16,
     },
     /// Sets a server to ready, drain or maintenance (`set server … state …`).
     SetState {
-        target: Target,
+        target: ServerRef,
         state: AdminState,
     },
     /// Enables a server's health check (`enable health`).
     EnableCheck {
-        target: Target,
+        target: ServerRef,
     },
     /// Disables a server's health check (`disable health`).
     DisableCheck {
-        target: Target,
+        target: ServerRef,
     },
     /// Marks a server as up until a health check fails (`set server … health up`).
     MarkUp {
-        target: Target,
+        target: ServerRef,
     },
     /// Marks a server as down until its health checks pass (`set server … health down`).
     MarkDown {
-        target: Target,
+        target: ServerRef,
     },
     /// Creates a server (`add server`, then `enable health` if it has a check). The server stays in maintenance until
     /// its state is set.
     AddServer {
-        target: Target,
+        target: ServerRef,
         /// The address and options, as arguments of `add server`.
-        words: Vec<String>,
+        args: Vec<String>,
         is_checked: bool,
     },
     /// Creates a backend (`add backend`), which receives no requests until it is published.
     AddBackend {
         name: String,
         /// The `defaults` section from which the backend is created.
-        kind: String,
+        template: String,
     },
     /// Makes a new backend available for routing (`publish backend`).
     PublishBackend(String),
@@ -117,10 +117,10 @@ pub enum Step {
     RemoveBackend(String),
     /// Puts a server in maintenance (`set server … state maint`). It is deleted (`del server`) once its connections
     /// have closed.
-    RemoveServer(Target),
+    RemoveServer(ServerRef),
     /// Adds a route to a map (`add map`).
     AddEntry {
-        map: MapName,
+        map: MapRef,
         /// The pattern that requests are matched against.
         key: String,
         /// The backend or path group to route to.
@@ -128,7 +128,7 @@ pub enum Step {
     },
     /// Changes the destination of a route (`set map`).
     SetEntry {
-        map: MapName,
+        map: MapRef,
         /// The pattern that requests are matched against.
         key: String,
         /// The backend or path group to route to.
@@ -136,13 +136,13 @@ pub enum Step {
     },
     /// Removes a route from a map (`del map`).
     RemoveEntry {
-        map: MapName,
+        map: MapRef,
         /// The pattern to remove.
         key: String,
     },
     /// Atomically replaces a map whose order is significant (`prepare map`, `commit map`).
     ReplaceMap {
-        map: MapName,
+        map: MapRef,
         /// The complete new content.
         entries: Vec<MapEntry>,
     },
@@ -150,44 +150,44 @@ pub enum Step {
     EditFile {
         /// The file's name in the spec.
         name: String,
-        edit: Edit,
+        edit: PatternEdit,
     },
     /// Re-enables a frontend (`enable frontend`).
     EnableFrontend {
         frontend: String,
     },
     /// Sets a frontend's connection limit (`set maxconn frontend`).
-    LimitFrontend {
+    SetFrontendMaxconn {
         frontend: String,
         maxconn: u32,
     },
     /// Sets a server's connection limit (`set maxconn server`).
-    LimitServer {
-        target: Target,
+    SetServerMaxconn {
+        target: ServerRef,
         /// The new limit, or `None` for unlimited.
         maxconn: Option<u32>,
     },
     /// Restores the global connection limit to its startup value (`set maxconn global 0`).
-    LiftLimit,
+    ResetGlobalMaxconn,
     /// Sets the health check port (`set server … check-port`).
     SetCheckPort {
-        target: Target,
+        target: ServerRef,
         /// The port, or `None` for the server's own port.
         port: Option<u16>,
     },
     /// Resets the health check address to the server's own (`set server … check-addr`).
     ResetCheckAddress {
-        target: Target,
+        target: ServerRef,
     },
     /// Replaces a loaded certificate (`set ssl cert`, `commit ssl cert`).
-    ReplaceCertificate(HeldCertificate),
+    ReplaceCertificate(InstalledCertificate),
     /// Loads a certificate and adds it to a bind (`new ssl cert`, `set ssl cert`, `commit ssl cert`, `add ssl
     /// crt-list`).
     AddCertificate {
         /// The path under which the process loaded the bind's `crt-list`.
         list: String,
         /// The certificate to append.
-        certificate: HeldCertificate,
+        certificate: InstalledCertificate,
     },
     /// Removes a certificate from a bind (`del ssl crt-list`), and unloads it unless another bind uses it (`del ssl
     /// cert`).
@@ -226,7 +226,7 @@ impl Step {
             Self::MarkDown { target } => {
                 Command::new(&["set", "server", &target.0, "health", "down"])
             }
-            Self::AddServer { target, words: args, .. } => {
+            Self::AddServer { target, args, .. } => {
                 let args = args.iter().map(String::as_str);
                 let command: Vec<_> = ["add", "server", &target.0]
                     .into_iter()
@@ -234,7 +234,7 @@ impl Step {
                     .collect();
                 Command::new(&command)
             }
-            Self::AddBackend { name, kind: template } => {
+            Self::AddBackend { name, template } => {
                 Command::new(&["add", "backend", name, "from", template])
             }
             Self::PublishBackend(name) => Command::new(&["publish", "backend", name]),
@@ -243,24 +243,24 @@ impl Step {
                 Command::new(&["set", "server", &target.0, "state", "maint"])
             }
             Self::AddEntry { map, key, value } => {
-                Command::new(&["add", "map", &map.word(), key, value])
+                Command::new(&["add", "map", &map.command_arg(), key, value])
             }
             Self::SetEntry { map, key, value } => {
-                Command::new(&["set", "map", &map.word(), key, value])
+                Command::new(&["set", "map", &map.command_arg(), key, value])
             }
-            Self::RemoveEntry { map, key } => Command::new(&["del", "map", &map.word(), key]),
-            Self::ReplaceMap { map, .. } => Command::new(&["prepare", "map", &map.word()]),
+            Self::RemoveEntry { map, key } => Command::new(&["del", "map", &map.command_arg(), key]),
+            Self::ReplaceMap { map, .. } => Command::new(&["prepare", "map", &map.command_arg()]),
             // The edit starts by looking up the file's ID.
-            Self::EditFile { .. } => Ok(Command::fixed("show map")),
+            Self::EditFile { .. } => Ok(Command::from_static("show map")),
             Self::EnableFrontend { frontend } => Command::new(&["enable", "frontend", frontend]),
-            Self::LimitFrontend { frontend, maxconn } => {
+            Self::SetFrontendMaxconn { frontend, maxconn } => {
                 Command::new(&["set", "maxconn", "frontend", frontend, &maxconn.to_string()])
             }
-            Self::LimitServer { target, maxconn } => {
+            Self::SetServerMaxconn { target, maxconn } => {
                 let maxconn = maxconn.unwrap_or(0).to_string();
                 Command::new(&["set", "maxconn", "server", &target.0, &maxconn])
             }
-            Self::LiftLimit => Ok(Command::fixed("set maxconn global 0")),
+            Self::ResetGlobalMaxconn => Ok(Command::from_static("set maxconn global 0")),
             Self::SetCheckPort { target, port } => {
                 let port = port.unwrap_or(0).to_string();
                 Command::new(&["set", "server", &target.0, "check-port", &port])
@@ -295,8 +295,8 @@ impl Step {
                 | Self::AddEntry { .. }
                 | Self::SetEntry { .. }
                 | Self::RemoveEntry { .. }
-                | Self::LimitServer { .. }
-                | Self::LimitFrontend { .. }
+                | Self::SetServerMaxconn { .. }
+                | Self::SetFrontendMaxconn { .. }
                 | Self::EditFile { .. }
                 | Self::ReplaceCertificate(_)
                 | Self::AddCertificate { .. }
@@ -314,7 +314,7 @@ impl Step {
             | Self::DisableCheck { .. }
             | Self::SetCheckPort { .. }
             | Self::ResetCheckAddress { .. } => "health checks",
-            Self::LimitFrontend { .. } | Self::LimitServer { .. } | Self::LiftLimit => {
+            Self::SetFrontendMaxconn { .. } | Self::SetServerMaxconn { .. } | Self::ResetGlobalMaxconn => {
                 "connection limits"
             }
             Self::MarkUp { .. } | Self::MarkDown { .. } => "server health",
@@ -374,14 +374,14 @@ impl fmt::Display for Step {
             Self::ReplaceMap { map, .. } => write!(f, "replace map {}", map.name),
             Self::EditFile { name, edit } => write!(f, "update file {name}: {edit}"),
             Self::EnableFrontend { frontend } => write!(f, "enable frontend {frontend}"),
-            Self::LimitFrontend { frontend, maxconn } => {
+            Self::SetFrontendMaxconn { frontend, maxconn } => {
                 write!(f, "set maxconn of frontend {frontend} to {maxconn}")
             }
-            Self::LimitServer { target, maxconn } => match maxconn {
+            Self::SetServerMaxconn { target, maxconn } => match maxconn {
                 Some(maxconn) => write!(f, "set maxconn of {target} to {maxconn}"),
                 None => write!(f, "remove maxconn of {target}"),
             },
-            Self::LiftLimit => f.write_str("restore the global maxconn"),
+            Self::ResetGlobalMaxconn => f.write_str("restore the global maxconn"),
             Self::SetCheckPort { target, port } => match port {
                 Some(port) => write!(f, "set health check port of {target} to {port}"),
                 None => write!(f, "reset health check port of {target}"),

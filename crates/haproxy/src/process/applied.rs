@@ -11,7 +11,7 @@ use serde::{Deserialize, Serialize};
 use super::{ListeningSocket, ProcessId, all};
 use crate::binary::Version;
 use crate::files::{self, FileError, Files};
-use crate::plan::Known;
+use crate::plan::AppliedConfig;
 use crate::render::Listener;
 use crate::runtime::AdminState;
 
@@ -23,7 +23,7 @@ pub(crate) struct AppliedState {
     /// The spec's revision.
     pub(crate) revision: Revision,
     /// The configuration that the process runs.
-    pub(crate) known: Arc<Known>,
+    pub(crate) known: Arc<AppliedConfig>,
     /// The digest of the whole file, with its prelude.
     pub(crate) file_digest: Digest,
     /// Incremented each time a process is started.
@@ -53,7 +53,7 @@ impl AppliedState {
 
 /// A running HAProxy process that an agent started from this directory.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) struct OurProcess {
+pub(crate) struct ManagedProcess {
     pub(crate) process: ProcessId,
     pub(crate) generation: u64,
 }
@@ -70,7 +70,7 @@ pub(crate) enum Restored {
 
 /// Reads `applied.json`.
 pub(crate) fn read_applied(files: &Files) -> Result<Restored, FileError> {
-    let Some(text) = files::read(&files.applied())? else {
+    let Some(text) = files::read(&files.applied_state_path())? else {
         return Ok(Restored::Nothing);
     };
     Ok(match serde_json::from_str::<AppliedState>(&text) {
@@ -84,23 +84,23 @@ pub(crate) fn read_applied(files: &Files) -> Result<Restored, FileError> {
 pub(crate) fn write_applied(files: &Files, state: &AppliedState) -> Result<(), FileError> {
     let mut text = serde_json::to_string(state).unwrap_or_default();
     text.push('\n');
-    files::write(&files.applied(), &text)
+    files::write(&files.applied_state_path(), &text)
 }
 
 /// Returns the running processes that an agent started from this directory, oldest generation first.
 ///
 /// They are recognised by the command line that [`super::try_start`] builds, so this also finds a process whose agent
 /// died before recording it. Processes in containers are excluded, even if their paths are the same.
-pub(crate) fn find_ours(files: &Files) -> Vec<OurProcess> {
+pub(crate) fn find_managed(files: &Files) -> Vec<ManagedProcess> {
     let config = files.config();
     let mut processes: Vec<_> = all()
         .filter_map(|process| {
-            let (process_config, pid_file) = started_with(process)?;
-            if process_config != config || !shares_our_processes(process) {
+            let (process_config, pid_file) = agent_start_paths(process)?;
+            if process_config != config || !shares_pid_namespace(process) {
                 return None;
             }
             let generation = files.generation_of(&pid_file)?;
-            Some(OurProcess {
+            Some(ManagedProcess {
                 process,
                 generation,
             })
@@ -111,7 +111,7 @@ pub(crate) fn find_ours(files: &Files) -> Vec<OurProcess> {
 }
 
 /// Returns the configuration and PID file of a process started by any agent, or `None` for other processes.
-pub(crate) fn started_with(process: ProcessId) -> Option<(PathBuf, PathBuf)> {
+pub(crate) fn agent_start_paths(process: ProcessId) -> Option<(PathBuf, PathBuf)> {
     let arguments = process.command_line();
     let [_, daemon_flag, config_flag, config, pid_file_flag, pid_file, ..] = arguments.as_slice() else {
         return None;
@@ -121,7 +121,7 @@ pub(crate) fn started_with(process: ProcessId) -> Option<(PathBuf, PathBuf)> {
 }
 
 /// Returns whether `process` is in this process's PID namespace. A process that cannot be inspected is assumed to be.
-pub(crate) fn shares_our_processes(process: ProcessId) -> bool {
+pub(crate) fn shares_pid_namespace(process: ProcessId) -> bool {
     let own_namespace = fs::read_link("/proc/self/ns/pid");
     let other_namespace = fs::read_link(format!("/proc/{}/ns/pid", process.pid));
     match (own_namespace, other_namespace) {

@@ -27,9 +27,9 @@ pub struct ProcessId {
 impl ProcessId {
     /// Returns the process that currently has `pid`, or `None` if there is none or it is a zombie.
     pub fn of(pid: u32) -> Option<Self> {
-        let stat = Stat::of(pid)?;
+        let stat = Stat::read(pid)?;
         let started = stat.started;
-        (!stat.is_over()).then_some(Self { pid, started })
+        (!stat.has_exited()).then_some(Self { pid, started })
     }
 
     pub fn is_alive(self) -> bool {
@@ -38,12 +38,12 @@ impl ProcessId {
 
     /// Waits until the process exits (`pidfd_open(2)`). Without pidfd support this never completes for a running
     /// process, so callers must also poll. Cancel-safe.
-    pub async fn ended(self) {
+    pub async fn wait_for_exit(self) {
         let Some(pid) = as_pid(self.pid) else {
             return;
         };
         let pidfd = rustix::process::pidfd_open(pid, PidfdFlags::empty());
-        let async_fd = pidfd.map_err(io::Error::from).and_then(readiness);
+        let async_fd = pidfd.map_err(io::Error::from).and_then(register_readable);
         // The pidfd refers to whichever process had the PID when it was opened, so verify the identity afterwards.
         if !self.is_alive() {
             return;
@@ -58,9 +58,9 @@ impl ProcessId {
     ///
     /// HAProxy daemons become the agent's children through [`adopt_daemons`]. Call this only for such a daemon, because
     /// other children are reaped by the code that waits for them.
-    pub(crate) fn take_remains(self) -> Option<ExitStatus> {
-        let stat = Stat::of(self.pid)?;
-        if !stat.is_over() || stat.started != self.started {
+    pub(crate) fn reap(self) -> Option<ExitStatus> {
+        let stat = Stat::read(self.pid)?;
+        if !stat.has_exited() || stat.started != self.started {
             return None;
         }
         let pid = as_pid(self.pid)?;
@@ -71,7 +71,7 @@ impl ProcessId {
 
     /// Returns whether the process is stopped (SIGSTOP) and stays so until it receives SIGCONT.
     pub(crate) fn is_stopped(self) -> bool {
-        let stat = Stat::of(self.pid);
+        let stat = Stat::read(self.pid);
         stat.is_some_and(|stat| stat.started == self.started && matches!(stat.state, 'T' | 't'))
     }
 
@@ -107,7 +107,7 @@ impl ProcessId {
     }
 
     /// Returns whether the process was started as `path` in this mount namespace.
-    pub(crate) fn runs(self, path: &Path) -> bool {
+    pub(crate) fn was_started_as(self, path: &Path) -> bool {
         let arguments = self.command_line();
         arguments.first().is_some_and(|argument| Path::new(argument) == path) && self.shares("mnt")
     }
@@ -149,7 +149,7 @@ pub(crate) fn all() -> impl Iterator<Item = ProcessId> {
     deprecated,
     reason = "the replacement is unsafe; an owned descriptor upholds its contract"
 )]
-fn readiness(descriptor: OwnedFd) -> io::Result<AsyncFd<OwnedFd>> {
+fn register_readable(descriptor: OwnedFd) -> io::Result<AsyncFd<OwnedFd>> {
     AsyncFd::with_interest(descriptor, Interest::READABLE)
 }
 
@@ -163,7 +163,7 @@ struct Stat {
 }
 
 impl Stat {
-    fn of(pid: u32) -> Option<Self> {
+    fn read(pid: u32) -> Option<Self> {
         let mut file = fs::File::open(format!("/proc/{pid}/stat")).ok()?;
         // This is a hot path, and a single read returns the whole line.
         let mut text = [0; 1024];
@@ -182,7 +182,7 @@ impl Stat {
     }
 
     /// Returns whether the process has fully exited. A zombie whose other threads still run keeps its sockets open.
-    fn is_over(&self) -> bool {
+    fn has_exited(&self) -> bool {
         match self.state {
             'Z' => self.threads <= 1,
             state => matches!(state, 'X' | 'x'),
@@ -200,20 +200,20 @@ pub(crate) fn adopt_daemons() {
 
 /// Reaps the adopted daemons and their descendants that have exited, other than `except`. Children in this process's
 /// own session are skipped, because they are commands that other code waits for.
-pub(crate) fn take_remains_of_daemons(except: Option<ProcessId>) {
-    let Some(own_stat) = Stat::of(std::process::id()) else {
+pub(crate) fn reap_daemons(except: Option<ProcessId>) {
+    let Some(own_stat) = Stat::read(std::process::id()) else {
         return;
     };
     let entries = fs::read_dir("/proc").into_iter().flatten().flatten();
     for pid in entries.filter_map(|entry| entry.file_name().to_str()?.parse().ok()) {
         let is_exited_daemon = |stat: &Stat| {
-            stat.parent == std::process::id() && stat.session != own_stat.session && stat.is_over()
+            stat.parent == std::process::id() && stat.session != own_stat.session && stat.has_exited()
         };
-        if let Some(stat) = Stat::of(pid).filter(is_exited_daemon) {
+        if let Some(stat) = Stat::read(pid).filter(is_exited_daemon) {
             let started = stat.started;
             let zombie = ProcessId { pid, started };
             if Some(zombie) != except {
-                zombie.take_remains();
+                zombie.reap();
             }
         }
     }
@@ -254,16 +254,16 @@ mod tests {
     async fn process_exit_is_detected() {
         let mut child = Command::new("sleep").arg("60").spawn().unwrap();
         let process = ProcessId::of(child.id()).unwrap();
-        let mut exited = std::pin::pin!(process.ended());
+        let mut exited = std::pin::pin!(process.wait_for_exit());
         let short_timeout = std::time::Duration::from_millis(20);
         assert!(tokio::time::timeout(short_timeout, &mut exited).await.is_err());
         assert!(process.signal(Signal::KILL).unwrap());
         let long_timeout = std::time::Duration::from_secs(10);
         tokio::time::timeout(long_timeout, &mut exited).await.unwrap();
         // The wait also completes for a zombie, and after the PID has been released.
-        tokio::time::timeout(long_timeout, process.ended()).await.unwrap();
+        tokio::time::timeout(long_timeout, process.wait_for_exit()).await.unwrap();
         child.wait().unwrap();
-        tokio::time::timeout(long_timeout, process.ended()).await.unwrap();
+        tokio::time::timeout(long_timeout, process.wait_for_exit()).await.unwrap();
     }
 
     #[test]

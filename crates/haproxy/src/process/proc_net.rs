@@ -10,7 +10,7 @@ use std::time::Duration;
 use serde::{Deserialize, Serialize};
 
 use super::sock_diag::{self, HeldSocket};
-use super::{ProcessId, started_with};
+use super::{ProcessId, agent_start_paths};
 
 /// A TCP socket in state LISTEN that a process holds.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
@@ -27,7 +27,7 @@ pub struct ListeningSocket {
 /// Fails if the process cannot be inspected, for example because it belongs to another user.
 pub(crate) fn listening(process: ProcessId) -> io::Result<Vec<ListeningSocket>> {
     let pid = process.pid;
-    let inodes = listening_here();
+    let inodes = local_listeners();
     let mut sockets = Vec::new();
     for entry in fs::read_dir(format!("/proc/{pid}/fd"))? {
         let Some(descriptor) = entry?
@@ -37,7 +37,7 @@ pub(crate) fn listening(process: ProcessId) -> io::Result<Vec<ListeningSocket>> 
         else {
             continue;
         };
-        let Some(inode) = inode_of(pid, descriptor) else {
+        let Some(inode) = socket_inode(pid, descriptor) else {
             continue;
         };
         if let Some(address) = inodes.get(&inode) {
@@ -54,12 +54,12 @@ pub(crate) fn listening(process: ProcessId) -> io::Result<Vec<ListeningSocket>> 
 
 /// Returns the TCP sockets on which `process` listens. If it cannot be inspected, returns this machine's listeners
 /// whose addresses match `expected`.
-pub(crate) fn listening_or(
+pub(crate) fn listening_or_expected(
     process: ProcessId,
     expected: impl Fn(SocketAddr) -> bool,
 ) -> Vec<ListeningSocket> {
     listening(process).unwrap_or_else(|_| {
-        let listeners = listening_here().into_iter();
+        let listeners = local_listeners().into_iter();
         let expected = listeners.filter(|(_, address)| expected(*address));
         let sockets = expected.map(|(inode, address)| ListeningSocket {
             address,
@@ -72,7 +72,7 @@ pub(crate) fn listening_or(
 
 /// Returns the first of `sockets` that no longer listens.
 pub(crate) fn first_closed(sockets: &[ListeningSocket]) -> Option<ListeningSocket> {
-    let listeners = listening_here();
+    let listeners = local_listeners();
     let mut sockets = sockets.iter();
     sockets
         .find(|socket| !listeners.contains_key(&socket.inode))
@@ -83,29 +83,29 @@ pub(crate) fn first_closed(sockets: &[ListeningSocket]) -> Option<ListeningSocke
 pub(crate) fn still_open(process: ProcessId, sockets: &[ListeningSocket]) -> bool {
     let is_held = |socket: &ListeningSocket| {
         let descriptor = socket.descriptor?;
-        (inode_of(process.pid, descriptor)? == socket.inode).then_some(())
+        (socket_inode(process.pid, descriptor)? == socket.inode).then_some(())
     };
     sockets.iter().any(|socket| is_held(socket).is_some())
 }
 
 /// The range of ephemeral ports for outgoing connections (ip(7)).
-const CHOSEN_PORTS: &str = "/proc/sys/net/ipv4/ip_local_port_range";
+const EPHEMERAL_PORTS_SYSCTL: &str = "/proc/sys/net/ipv4/ip_local_port_range";
 
 /// Returns the number of established client connections of each of `processes`, in order. Connections to servers are
 /// excluded: their local port is ephemeral and has no listener.
-pub(crate) fn connections(processes: &[ProcessId]) -> Vec<u32> {
+pub(crate) fn client_connection_counts(processes: &[ProcessId]) -> Vec<u32> {
     if processes.is_empty() {
         return Vec::new();
     }
-    let listeners = listening_here();
+    let listeners = local_listeners();
     let listening: HashSet<_> = listeners.values().map(SocketAddr::port).collect();
-    let ephemeral = chosen_ports(&fs::read_to_string(CHOSEN_PORTS).unwrap_or_default());
+    let ephemeral = parse_ephemeral_ports(&fs::read_to_string(EPHEMERAL_PORTS_SYSCTL).unwrap_or_default());
     let is_client_connection = |port: &u16| listening.contains(port) || !ephemeral.contains(port);
     let established = sock_diag::established().unwrap_or_default().into_iter();
     let established = established.filter(|(_, port)| is_client_connection(port));
     let established: HashSet<_> = established.map(|(inode, _)| inode).collect();
     let counts = processes.iter().map(|process| {
-        let held = inodes_of(process.pid).unwrap_or_default();
+        let held = socket_inodes(process.pid).unwrap_or_default();
         let count = held.iter().filter(|inode| established.contains(*inode));
         u32::try_from(count.count()).unwrap_or(u32::MAX)
     });
@@ -113,7 +113,7 @@ pub(crate) fn connections(processes: &[ProcessId]) -> Vec<u32> {
 }
 
 /// Parses the ephemeral port range, falling back to the kernel's default.
-fn chosen_ports(range: &str) -> RangeInclusive<u16> {
+fn parse_ephemeral_ports(range: &str) -> RangeInclusive<u16> {
     let mut bounds = range.split_whitespace().map(str::parse);
     match (bounds.next(), bounds.next()) {
         (Some(Ok(first)), Some(Ok(last))) => first..=last,
@@ -122,64 +122,64 @@ fn chosen_ports(range: &str) -> RangeInclusive<u16> {
 }
 
 /// Returns whether `process` holds `socket`, or `None` if the process cannot be inspected.
-pub(crate) fn holds(process: ProcessId, socket: HeldSocket) -> Option<bool> {
-    inodes_of(process.pid).map(|held| held.contains(&socket.inode))
+pub(crate) fn holds_socket(process: ProcessId, socket: HeldSocket) -> Option<bool> {
+    socket_inodes(process.pid).map(|held| held.contains(&socket.inode))
 }
 
 /// Returns the kernel's longest RTT estimate among connections to the local `port`, or `None` if there are none or the
 /// query fails.
-pub(crate) fn round_trip(port: u16) -> Option<Duration> {
-    sock_diag::round_trip(port).ok().flatten()
+pub(crate) fn max_rtt(port: u16) -> Option<Duration> {
+    sock_diag::max_rtt(port).ok().flatten()
 }
 
 /// A listening TCP socket of a process that the agent does not manage.
 #[derive(Debug)]
-pub(crate) struct Stranger {
+pub(crate) struct ForeignListener {
     pub(crate) address: SocketAddr,
     inode: u64,
 }
 
-impl Stranger {
+impl ForeignListener {
     /// Describes the owning process, such as `nginx (process 812)`, if it can be identified.
-    pub(crate) fn name(&self) -> String {
-        holder_of_any(&[self.inode]).unwrap_or_else(|| "another program".to_owned())
+    pub(crate) fn owner(&self) -> String {
+        socket_owner(&[self.inode]).unwrap_or_else(|| "another program".to_owned())
     }
 }
 
 /// Returns the listening TCP sockets that none of `managed` holds. The list is empty if one of `managed` cannot be
 /// inspected, because its sockets would look foreign.
-pub(crate) fn strangers(managed: &[ProcessId]) -> Vec<Stranger> {
-    let held: Option<Vec<_>> = managed.iter().map(|process| inodes_of(process.pid)).collect();
+pub(crate) fn foreign_listeners(managed: &[ProcessId]) -> Vec<ForeignListener> {
+    let held: Option<Vec<_>> = managed.iter().map(|process| socket_inodes(process.pid)).collect();
     let Some(managed_inodes) = held.map(|held| held.concat()) else {
         return Vec::new();
     };
-    listening_here()
+    local_listeners()
         .into_iter()
         .filter(|(inode, _)| !managed_inodes.contains(inode))
-        .map(|(inode, address)| Stranger { address, inode })
+        .map(|(inode, address)| ForeignListener { address, inode })
         .collect()
 }
 
 /// Describes the process that listens on `port`, such as `nginx (process 812)`, if it can be identified.
-pub(crate) fn holder_of(port: u16) -> Option<String> {
-    let inodes: Vec<_> = listening_here()
+pub(crate) fn port_owner(port: u16) -> Option<String> {
+    let inodes: Vec<_> = local_listeners()
         .into_iter()
         .filter(|(_, address)| address.port() == port)
         .map(|(inode, _)| inode)
         .collect();
-    holder_of_any(&inodes)
+    socket_owner(&inodes)
 }
 
-fn holder_of_any(inodes: &[u64]) -> Option<String> {
+fn socket_owner(inodes: &[u64]) -> Option<String> {
     let pids = fs::read_dir("/proc").ok()?.flatten();
     let mut pids = pids.filter_map(|entry| entry.file_name().to_str()?.parse::<u32>().ok());
     let pid = pids.find(|pid| {
-        let held = inodes_of(*pid).unwrap_or_default();
+        let held = socket_inodes(*pid).unwrap_or_default();
         held.iter().any(|inode| inodes.contains(inode))
     })?;
     let name = fs::read_to_string(format!("/proc/{pid}/comm")).unwrap_or_default();
     let name = format!("{} (process {pid})", name.trim());
-    let agent_paths = ProcessId::of(pid).and_then(started_with);
+    let agent_paths = ProcessId::of(pid).and_then(agent_start_paths);
     Some(
         match agent_paths.as_ref().and_then(|(config, _)| config.parent()) {
             Some(dir) => format!(
@@ -192,7 +192,7 @@ fn holder_of_any(inodes: &[u64]) -> Option<String> {
 }
 
 /// Returns all listening TCP sockets in this network namespace, by inode.
-fn listening_here() -> BTreeMap<u64, SocketAddr> {
+fn local_listeners() -> BTreeMap<u64, SocketAddr> {
     match sock_diag::listening() {
         Ok(sockets) => sockets.into_iter().collect(),
         Err(_) => listening_in_proc("self"),
@@ -201,8 +201,8 @@ fn listening_here() -> BTreeMap<u64, SocketAddr> {
 
 /// Returns the TCP addresses on which `pid` listens in its own network namespace. The list is empty if the process
 /// cannot be inspected.
-pub(crate) fn listening_inside(pid: u32) -> Vec<SocketAddr> {
-    let held = inodes_of(pid).unwrap_or_default();
+pub(crate) fn listening_in_namespace(pid: u32) -> Vec<SocketAddr> {
+    let held = socket_inodes(pid).unwrap_or_default();
     let listeners = listening_in_proc(&pid.to_string()).into_iter();
     let listeners = listeners.filter(|(inode, _)| held.contains(inode));
     listeners.map(|(_, address)| address).collect()
@@ -214,23 +214,23 @@ fn listening_in_proc(process: &str) -> BTreeMap<u64, SocketAddr> {
         .into_iter()
         .filter_map(|table| fs::read_to_string(format!("/proc/{process}/net/{table}")).ok())
         .flat_map(|text| {
-            let rows = text.lines().skip(1).filter_map(listening_row);
+            let rows = text.lines().skip(1).filter_map(parse_listening_row);
             rows.collect::<Vec<_>>()
         })
         .collect()
 }
 
 /// Returns the inodes of the sockets that `pid` holds, or `None` if the process cannot be inspected.
-fn inodes_of(pid: u32) -> Option<Vec<u64>> {
+fn socket_inodes(pid: u32) -> Option<Vec<u64>> {
     let entries = fs::read_dir(format!("/proc/{pid}/fd")).ok()?;
     let inodes = entries
         .flatten()
         .filter_map(|entry| entry.file_name().to_str()?.parse().ok())
-        .filter_map(|descriptor| inode_of(pid, descriptor));
+        .filter_map(|descriptor| socket_inode(pid, descriptor));
     Some(inodes.collect())
 }
 
-fn inode_of(pid: u32, descriptor: u32) -> Option<u64> {
+fn socket_inode(pid: u32, descriptor: u32) -> Option<u64> {
     let target = fs::read_link(format!("/proc/{pid}/fd/{descriptor}")).ok()?;
     let name = target.to_str()?;
     name.strip_prefix("socket:[")?
@@ -240,7 +240,7 @@ fn inode_of(pid: u32, descriptor: u32) -> Option<u64> {
 }
 
 /// Parses the inode and address from a row of `/proc/net/tcp` in state LISTEN (0A).
-fn listening_row(line: &str) -> Option<(u64, SocketAddr)> {
+fn parse_listening_row(line: &str) -> Option<(u64, SocketAddr)> {
     let mut fields = line.split_whitespace();
     let local = fields.nth(1)?;
     let state = fields.nth(1)?;
@@ -250,11 +250,11 @@ fn listening_row(line: &str) -> Option<(u64, SocketAddr)> {
     let inode = fields.nth(5)?.parse().ok()?;
     let (address, port) = local.split_once(':')?;
     let port = u16::from_str_radix(port, 16).ok()?;
-    Some((inode, SocketAddr::new(address_of(address)?, port)))
+    Some((inode, SocketAddr::new(parse_address(address)?, port)))
 }
 
 /// Parses an address that the kernel prints as 32-bit words in native byte order.
-fn address_of(hex: &str) -> Option<IpAddr> {
+fn parse_address(hex: &str) -> Option<IpAddr> {
     let word = |index: usize| {
         let text = hex.get(index * 8..index * 8 + 8)?;
         u32::from_str_radix(text, 16).ok().map(u32::to_ne_bytes)
@@ -284,9 +284,9 @@ mod tests {
         let _outgoing = TcpStream::connect(listener.local_addr().unwrap()).unwrap();
         let _incoming = listener.accept().unwrap();
         let process = ProcessId::of(std::process::id()).unwrap();
-        assert_eq!(connections(&[process]), [1]);
-        assert_eq!(chosen_ports("1024\t2000\n"), 1_024..=2_000);
-        assert_eq!(chosen_ports(""), 32_768..=60_999);
+        assert_eq!(client_connection_counts(&[process]), [1]);
+        assert_eq!(parse_ephemeral_ports("1024\t2000\n"), 1_024..=2_000);
+        assert_eq!(parse_ephemeral_ports(""), 32_768..=60_999);
     }
 
     #[test]
@@ -313,7 +313,7 @@ mod tests {
         }
         let port = v4.local_addr().unwrap().port();
         assert!(
-            holder_of(port)
+            port_owner(port)
                 .unwrap()
                 .contains(&std::process::id().to_string())
         );

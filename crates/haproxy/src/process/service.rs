@@ -12,9 +12,9 @@ use rustix::process::Signal;
 use tokio::process::Command;
 
 use super::ProcessId;
-use super::applied::shares_our_processes;
-use super::start::environment;
-use crate::serving::configs;
+use super::applied::shares_pid_namespace;
+use super::start::haproxy_environment;
+use crate::instances::config_arguments;
 
 /// The mechanism that starts and reloads HAProxy.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
@@ -62,12 +62,12 @@ impl ProcessMode {
     }
 
     /// Returns whether HAProxy may run in a container with its own PID namespace.
-    pub(crate) fn may_be_inside(&self) -> bool {
+    pub(crate) fn allows_container(&self) -> bool {
         *self == Self::Signal
     }
 
     /// Returns a message if the settings are invalid.
-    pub(crate) fn fault(&self) -> Option<String> {
+    pub(crate) fn validation_error(&self) -> Option<String> {
         let has_program = |arguments: &[String]| arguments.first().is_some_and(|program| !program.is_empty());
         match self {
             Self::Own => None,
@@ -89,26 +89,26 @@ impl ProcessMode {
     }
 
     /// Returns the reload command. It is empty for [`Self::Own`] and [`Self::Signal`].
-    pub(crate) fn reload(&self) -> Vec<String> {
-        self.words("reload")
+    pub(crate) fn reload_command(&self) -> Vec<String> {
+        self.command_for("reload")
     }
 
     /// Returns the start command. It is empty for [`Self::Own`] and [`Self::Signal`].
-    pub(crate) fn start(&self) -> Vec<String> {
+    pub(crate) fn start_command(&self) -> Vec<String> {
         match self {
             Self::Command {
                 start: Some(arguments), ..
             } => arguments.clone(),
-            other => other.words("start"),
+            other => other.command_for("start"),
         }
     }
 
     /// Returns the command that clears systemd's start rate limit after repeated failures. Other modes have none.
-    pub(crate) fn forgive(&self) -> Option<Vec<String>> {
-        matches!(self, Self::Systemd { .. }).then(|| self.words("reset-failed"))
+    pub(crate) fn reset_failed_command(&self) -> Option<Vec<String>> {
+        matches!(self, Self::Systemd { .. }).then(|| self.command_for("reset-failed"))
     }
 
-    fn words(&self, verb: &str) -> Vec<String> {
+    fn command_for(&self, verb: &str) -> Vec<String> {
         match self {
             Self::Own | Self::Signal => Vec::new(),
             Self::Systemd { unit } => vec!["systemctl".into(), verb.into(), unit.clone()],
@@ -127,17 +127,17 @@ pub enum ServiceError {
         source: io::Error,
     },
     /// The command timed out. Transient.
-    #[error("{command} timed out after {} s", deadline.as_secs())]
+    #[error("{command} timed out after {} s", timeout.as_secs())]
     TimedOut {
         command: String,
-        deadline: Duration,
+        timeout: Duration,
     },
-    #[error("{command} failed ({status}): {words}")]
+    #[error("{command} failed ({status}): {stderr}")]
     Failed {
         command: String,
         status: std::process::ExitStatus,
         /// The first 4 KiB of the command's standard error, on one line.
-        words: String,
+        stderr: String,
     },
     /// There is no master process to signal.
     #[error("HAProxy runs without a master (`haproxy -W`), which is required for reloads")]
@@ -149,7 +149,7 @@ pub enum ServiceError {
     },
     /// The command succeeded, but no process loaded the new configuration.
     #[error("{command} succeeded, but no process with the new configuration responded within {} s{master}", waited.as_secs())]
-    NotTaken {
+    ConfigNotLoaded {
         command: String,
         waited: Duration,
         /// A message suffix with the master's report, if it was queried.
@@ -158,7 +158,7 @@ pub enum ServiceError {
 }
 
 /// Sends the reload signal (SIGUSR2) to the master among the HAProxy `processes`.
-pub(crate) fn tell_master(processes: &[ProcessId]) -> Result<(), ServiceError> {
+pub(crate) fn reload_master(processes: &[ProcessId]) -> Result<(), ServiceError> {
     let is_child = |process: &ProcessId| {
         let parent = process.parent();
         parent.is_some_and(|parent| processes.iter().any(|other| other.pid == parent))
@@ -196,7 +196,7 @@ pub(crate) async fn call(command_line: &[String], timeout: Duration) -> Result<(
     let mut child = Command::new(program)
         .args(arguments)
         .env_clear()
-        .envs(environment())
+        .envs(haproxy_environment())
         .stdin(Stdio::null())
         .stdout(Stdio::null())
         .stderr(Stdio::from(stderr_file.try_clone().map_err(run_error)?))
@@ -205,7 +205,7 @@ pub(crate) async fn call(command_line: &[String], timeout: Duration) -> Result<(
         .map_err(run_error)?;
     let Ok(status) = tokio::time::timeout(timeout, child.wait()).await else {
         let _ = child.start_kill();
-        return Err(ServiceError::TimedOut { command, deadline: timeout });
+        return Err(ServiceError::TimedOut { command, timeout });
     };
     let status = status.map_err(run_error)?;
     if status.success() {
@@ -218,16 +218,16 @@ pub(crate) async fn call(command_line: &[String], timeout: Duration) -> Result<(
     Err(ServiceError::Failed {
         command,
         status,
-        words: stderr.split_whitespace().collect::<Vec<_>>().join(" "),
+        stderr: stderr.split_whitespace().collect::<Vec<_>>().join(" "),
     })
 }
 
 /// Returns all HAProxy processes that were started with `config`: the master, workers and old processes. They are
 /// recognised by the file name of `binary`. Processes in containers are included only if `include_containers`.
 pub(crate) fn find_by_config(binary: &Path, config: &Path, include_containers: bool) -> Vec<ProcessId> {
-    let config_id = identity(config);
+    let config_id = file_id(config);
     // HAProxy may have been given the whole directory with `-f`.
-    let directory_id = config.parent().and_then(identity);
+    let directory_id = config.parent().and_then(file_id);
     let is_match = |process: &ProcessId| {
         let arguments = process.command_line();
         let is_haproxy = arguments
@@ -238,28 +238,28 @@ pub(crate) fn find_by_config(binary: &Path, config: &Path, include_containers: b
             return false;
         }
         // A link or a relative path may refer to the same file.
-        let uses_config = configs(&arguments).iter().any(|argument| {
+        let uses_config = config_arguments(&arguments).iter().any(|argument| {
             let argument = Path::new(argument);
-            let argument_id = || identity_for(*process, argument);
+            let argument_id = || file_id_for_process(*process, argument);
             argument == config
                 || argument_id().is_some_and(|argument_id| [config_id, directory_id].contains(&Some(argument_id)))
         });
-        uses_config && (include_containers || shares_our_processes(*process))
+        uses_config && (include_containers || shares_pid_namespace(*process))
     };
     super::all().filter(is_match).collect()
 }
 
 /// Returns the device and inode of `path`.
-fn identity(path: &Path) -> Option<(u64, u64)> {
+fn file_id(path: &Path) -> Option<(u64, u64)> {
     let metadata = fs::metadata(path).ok()?;
     Some((metadata.dev(), metadata.ino()))
 }
 
 /// Returns the device and inode of the file that `process` was given as `path`. A worker may have called `chroot`, so
 /// its master's view is the fallback.
-fn identity_for(process: ProcessId, path: &Path) -> Option<(u64, u64)> {
+fn file_id_for_process(process: ProcessId, path: &Path) -> Option<(u64, u64)> {
     let master = process.parent().and_then(ProcessId::of);
-    let id_in = |process: ProcessId| identity(&process.sees(&process.resolves(path)));
+    let id_in = |process: ProcessId| file_id(&process.host_path(&process.absolute_path(path)));
     id_in(process).or_else(|| id_in(master?))
 }
 
@@ -272,18 +272,18 @@ mod tests {
         let systemd = ProcessMode::Systemd {
             unit: "haproxy.service".into(),
         };
-        assert_eq!(systemd.reload(), ["systemctl", "reload", "haproxy.service"]);
-        assert_eq!(systemd.start(), ["systemctl", "start", "haproxy.service"]);
+        assert_eq!(systemd.reload_command(), ["systemctl", "reload", "haproxy.service"]);
+        assert_eq!(systemd.start_command(), ["systemctl", "start", "haproxy.service"]);
         let command = ProcessMode::Command {
             reload: vec!["a b".into(), "$(c)".into()],
             start: None,
         };
-        assert_eq!(command.start(), ["a b", "$(c)"]);
-        assert_eq!(command.fault(), None);
+        assert_eq!(command.start_command(), ["a b", "$(c)"]);
+        assert_eq!(command.validation_error(), None);
         let bad = ProcessMode::Systemd {
             unit: "--force".into(),
         };
-        assert!(bad.fault().is_some());
+        assert!(bad.validation_error().is_some());
     }
 
     #[tokio::test]

@@ -16,11 +16,11 @@ use tokio::net::TcpStream;
 /// `SOCK_DIAG_BY_FAMILY`: the message type of requests and responses.
 const BY_FAMILY: u16 = 20;
 /// `NLM_F_REQUEST`: requests a single socket.
-const ONE: u16 = 1;
+const REQUEST_ONE: u16 = 1;
 /// `NLM_F_REQUEST | NLM_F_DUMP`: requests all matching sockets.
-const DUMP: u16 = 0x301;
+const REQUEST_DUMP: u16 = 0x301;
 /// `NLM_F_MULTI`: marks each message of a multipart response.
-const SEVERAL: u16 = 2;
+const MULTIPART: u16 = 2;
 /// `NLMSG_ERROR`.
 const ERROR: u16 = 2;
 /// `NLMSG_DONE`.
@@ -28,9 +28,9 @@ const DONE: u16 = 3;
 /// `1 << TCP_LISTEN`.
 const LISTEN: u32 = 1 << 10;
 /// The length of a `struct nlmsghdr`.
-const HEADER: usize = 16;
+const HEADER_LEN: usize = 16;
 
-const IS_ESTABLISHED: u8 = 1;
+const TCP_ESTABLISHED: u8 = 1;
 /// `1 << TCP_ESTABLISHED`.
 const ESTABLISHED: u32 = 1 << 1;
 /// Also the states in which a connection is closing but still has a socket.
@@ -40,7 +40,7 @@ const WITH_INFO: u8 = 1 << 1;
 /// `INET_DIAG_INFO`: the attribute that contains the `struct tcp_info`.
 const INFO: u16 = 2;
 /// The length of a `struct inet_diag_msg`.
-const ANSWER: usize = 72;
+const DIAG_MSG_LEN: usize = 72;
 
 /// The filter of a request.
 #[derive(Debug, Clone, Copy)]
@@ -63,21 +63,21 @@ pub(crate) struct HeldSocket {
 ///
 /// # Errors
 /// Fails like [`listening`], and if there is no such socket.
-pub(super) fn end_of_connection(
+pub(super) fn connected_socket(
     local: SocketAddr,
     remote: SocketAddr,
 ) -> io::Result<Option<HeldSocket>> {
     let mut result = None;
-    ask(&question_for_one(local, remote), &mut |body| {
-        let address_at = |at| Some(canonical(address_in(body, at)?));
+    send_request(&encode_single_request(local, remote), &mut |body| {
+        let address_at = |at| Some(canonical(read_address(body, at)?));
         // If the connection is gone, the kernel returns a listener on that port instead. It also reports an orphaned
         // socket as owned by root.
-        let is_match = address_at(NEAR)? == canonical(local) && address_at(FAR)? == canonical(remote);
+        let is_match = address_at(LOCAL_OFFSETS)? == canonical(local) && address_at(REMOTE_OFFSETS)? == canonical(remote);
         let socket = HeldSocket {
-            inode: inode(body)?,
+            inode: read_inode(body)?,
             user: u32_at(body, 64)?,
         };
-        let is_held = *body.get(1)? == IS_ESTABLISHED && socket.inode != 0;
+        let is_held = *body.get(1)? == TCP_ESTABLISHED && socket.inode != 0;
         result = (is_match && is_held).then_some(socket);
         Some(())
     })?;
@@ -96,7 +96,7 @@ pub(super) fn listening() -> io::Result<Vec<(u64, SocketAddr)>> {
     };
     let mut sockets = Vec::new();
     dump(query, |body| {
-        sockets.push((inode(body)?, address_in(body, NEAR)?));
+        sockets.push((read_inode(body)?, read_address(body, LOCAL_OFFSETS)?));
         Some(())
     })?;
     Ok(sockets)
@@ -114,7 +114,7 @@ pub(super) fn established() -> io::Result<Vec<(u64, u16)>> {
     };
     let mut connections = Vec::new();
     dump(query, |body| {
-        connections.push((inode(body)?, address_in(body, NEAR)?.port()));
+        connections.push((read_inode(body)?, read_address(body, LOCAL_OFFSETS)?.port()));
         Some(())
     })?;
     Ok(connections)
@@ -125,7 +125,7 @@ pub(super) fn established() -> io::Result<Vec<(u64, u16)>> {
 ///
 /// # Errors
 /// Fails like [`listening`].
-pub(super) fn round_trip(port: u16) -> io::Result<Option<Duration>> {
+pub(super) fn max_rtt(port: u16) -> io::Result<Option<Duration>> {
     let query = Query {
         states: CONNECTED,
         port,
@@ -133,7 +133,7 @@ pub(super) fn round_trip(port: u16) -> io::Result<Option<Duration>> {
     };
     let mut longest = None;
     dump(query, |body| {
-        longest = longest.max(estimate(body));
+        longest = longest.max(read_rtt(body));
         Some(())
     })?;
     Ok(longest)
@@ -141,12 +141,12 @@ pub(super) fn round_trip(port: u16) -> io::Result<Option<Duration>> {
 
 fn dump(query: Query, mut on_socket: impl FnMut(&[u8]) -> Option<()>) -> io::Result<()> {
     for family in [AddressFamily::INET, AddressFamily::INET6] {
-        ask(&question(family, query), &mut on_socket)?;
+        send_request(&encode_request(family, query), &mut on_socket)?;
     }
     Ok(())
 }
 
-fn ask(request: &[u8], on_socket: &mut impl FnMut(&[u8]) -> Option<()>) -> io::Result<()> {
+fn send_request(request: &[u8], on_socket: &mut impl FnMut(&[u8]) -> Option<()>) -> io::Result<()> {
     let socket = rustix::net::socket_with(
         AddressFamily::NETLINK,
         SocketType::RAW,
@@ -166,7 +166,7 @@ fn ask(request: &[u8], on_socket: &mut impl FnMut(&[u8]) -> Option<()>) -> io::R
 }
 
 /// Encodes a request for the single socket at `local` that is connected to `remote`.
-fn question_for_one(local: SocketAddr, remote: SocketAddr) -> Vec<u8> {
+fn encode_single_request(local: SocketAddr, remote: SocketAddr) -> Vec<u8> {
     let (local, remote) = (canonical(local), canonical(remote));
     let family = match local {
         SocketAddr::V4(_) => AddressFamily::INET,
@@ -177,18 +177,18 @@ fn question_for_one(local: SocketAddr, remote: SocketAddr) -> Vec<u8> {
         port: local.port(),
         extensions: 0,
     };
-    let mut message = question(family, query);
+    let mut message = encode_request(family, query);
     let mut put = |offset: usize, bytes: &[u8]| message[offset..offset + bytes.len()].copy_from_slice(bytes);
-    put(6, &ONE.to_ne_bytes());
-    put(HEADER + 10, &remote.port().to_be_bytes());
-    for (offset, address) in [(HEADER + 12, local), (HEADER + 28, remote)] {
+    put(6, &REQUEST_ONE.to_ne_bytes());
+    put(HEADER_LEN + 10, &remote.port().to_be_bytes());
+    for (offset, address) in [(HEADER_LEN + 12, local), (HEADER_LEN + 28, remote)] {
         match address.ip() {
             IpAddr::V4(address) => put(offset, &address.octets()),
             IpAddr::V6(address) => put(offset, &address.octets()),
         }
     }
     // INET_DIAG_NOCOOKIE: match by addresses only.
-    put(HEADER + 48, &[0xff; 8]);
+    put(HEADER_LEN + 48, &[0xff; 8]);
     message
 }
 
@@ -198,18 +198,18 @@ fn canonical(address: SocketAddr) -> SocketAddr {
 }
 
 /// Encodes a `struct nlmsghdr` and a `struct inet_diag_req_v2`.
-fn question(family: AddressFamily, query: Query) -> Vec<u8> {
-    let mut message = vec![0_u8; HEADER + 56];
+fn encode_request(family: AddressFamily, query: Query) -> Vec<u8> {
+    let mut message = vec![0_u8; HEADER_LEN + 56];
     let length = u32::try_from(message.len()).unwrap_or_default();
     let mut put = |offset: usize, bytes: &[u8]| message[offset..offset + bytes.len()].copy_from_slice(bytes);
     put(0, &length.to_ne_bytes());
     put(4, &BY_FAMILY.to_ne_bytes());
-    put(6, &DUMP.to_ne_bytes());
-    put(HEADER, &family.as_raw().to_le_bytes()[..1]);
+    put(6, &REQUEST_DUMP.to_ne_bytes());
+    put(HEADER_LEN, &family.as_raw().to_le_bytes()[..1]);
     // IPPROTO_TCP
-    put(HEADER + 1, &[6, query.extensions]);
-    put(HEADER + 4, &query.states.to_ne_bytes());
-    put(HEADER + 8, &query.port.to_be_bytes());
+    put(HEADER_LEN + 1, &[6, query.extensions]);
+    put(HEADER_LEN + 4, &query.states.to_ne_bytes());
+    put(HEADER_LEN + 8, &query.port.to_be_bytes());
     message
 }
 
@@ -221,19 +221,19 @@ fn read_messages(mut bytes: &[u8], on_socket: &mut impl FnMut(&[u8]) -> Option<(
         let length = usize::try_from(length).map_err(|_| malformed())?;
         let message = bytes
             .get(..length)
-            .filter(|message| message.len() >= HEADER);
+            .filter(|message| message.len() >= HEADER_LEN);
         let message = message.ok_or_else(malformed)?;
         match u16::from_ne_bytes([message[4], message[5]]) {
             DONE => return Ok(true),
             ERROR => {
-                let code = u32_at(message, HEADER).unwrap_or_default();
+                let code = u32_at(message, HEADER_LEN).unwrap_or_default();
                 let code = i32::from_ne_bytes(code.to_ne_bytes());
                 return Err(io::Error::from_raw_os_error(code.saturating_neg()));
             }
-            BY_FAMILY => on_socket(&message[HEADER..]).ok_or_else(malformed)?,
+            BY_FAMILY => on_socket(&message[HEADER_LEN..]).ok_or_else(malformed)?,
             _ => {}
         }
-        if u16::from_ne_bytes([message[6], message[7]]) & SEVERAL == 0 {
+        if u16::from_ne_bytes([message[6], message[7]]) & MULTIPART == 0 {
             return Ok(true);
         }
         bytes = bytes.get(length.next_multiple_of(4)..).unwrap_or_default();
@@ -242,11 +242,11 @@ fn read_messages(mut bytes: &[u8], on_socket: &mut impl FnMut(&[u8]) -> Option<(
 }
 
 /// The offsets of the local and remote port and address in a `struct inet_diag_msg`.
-const NEAR: [usize; 2] = [4, 8];
-const FAR: [usize; 2] = [6, 24];
+const LOCAL_OFFSETS: [usize; 2] = [4, 8];
+const REMOTE_OFFSETS: [usize; 2] = [6, 24];
 
 /// Reads an address from a `struct inet_diag_msg`, whose family is at offset 0.
-fn address_in(body: &[u8], [port, address]: [usize; 2]) -> Option<SocketAddr> {
+fn read_address(body: &[u8], [port, address]: [usize; 2]) -> Option<SocketAddr> {
     let port = u16::from_be_bytes([*body.get(port)?, *body.get(port + 1)?]);
     let family = u16::from(*body.first()?);
     let address: IpAddr = if family == AddressFamily::INET.as_raw() {
@@ -258,13 +258,13 @@ fn address_in(body: &[u8], [port, address]: [usize; 2]) -> Option<SocketAddr> {
 }
 
 /// Reads the inode from a `struct inet_diag_msg`.
-fn inode(body: &[u8]) -> Option<u64> {
+fn read_inode(body: &[u8]) -> Option<u64> {
     u32_at(body, 68).map(u64::from)
 }
 
 /// Returns `tcpi_rtt` (offset 68) plus `tcpi_rttvar` (offset 72) from the `struct tcp_info` attribute. Both are in µs.
-fn estimate(body: &[u8]) -> Option<Duration> {
-    let mut attributes = body.get(ANSWER..)?;
+fn read_rtt(body: &[u8]) -> Option<Duration> {
+    let mut attributes = body.get(DIAG_MSG_LEN..)?;
     loop {
         let length = usize::from(u16_at(attributes, 0)?);
         let value = attributes.get(4..length)?;
@@ -287,16 +287,16 @@ fn u32_at(bytes: &[u8], offset: usize) -> Option<u32> {
 }
 
 /// Returns the peer's socket of `stream`, if both ends are established and a process on this machine holds it.
-pub(crate) fn far_end(stream: &TcpStream) -> Option<HeldSocket> {
+pub(crate) fn peer_socket(stream: &TcpStream) -> Option<HeldSocket> {
     let (local, remote) = (stream.local_addr().ok()?, stream.peer_addr().ok()?);
-    far_end_of(rustix::fs::fstat(stream.as_fd()).ok()?.st_ino, local, remote)
+    peer_socket_of(rustix::fs::fstat(stream.as_fd()).ok()?.st_ino, local, remote)
 }
 
 /// Like [`peer_socket`], for the socket with `own_inode` at `local` that is connected to `remote`.
-fn far_end_of(own_inode: u64, local: SocketAddr, remote: SocketAddr) -> Option<HeldSocket> {
-    let peer = end_of_connection(remote, local).ok().flatten()?;
+fn peer_socket_of(own_inode: u64, local: SocketAddr, remote: SocketAddr) -> Option<HeldSocket> {
+    let peer = connected_socket(remote, local).ok().flatten()?;
     // The connection may have closed, and another process may have opened a new one from the same port.
-    let current = end_of_connection(local, remote).ok().flatten()?;
+    let current = connected_socket(local, remote).ok().flatten()?;
     (current.inode == own_inode).then_some(peer)
 }
 
@@ -331,17 +331,17 @@ mod tests {
         let local = listener.local_addr().unwrap();
         // There is no connection from this address, so the kernel returns the listener.
         let remote = "127.0.0.2:1".parse().unwrap();
-        assert_eq!(end_of_connection(local, remote).unwrap(), None);
+        assert_eq!(connected_socket(local, remote).unwrap(), None);
     }
 
     #[test]
     fn established_connections_and_rtt_are_reported() {
         let listener = TcpListener::bind("127.0.0.1:0").unwrap();
         let port = listener.local_addr().unwrap().port();
-        assert_eq!(round_trip(port).unwrap(), None);
+        assert_eq!(max_rtt(port).unwrap(), None);
         let _client = std::net::TcpStream::connect(listener.local_addr().unwrap()).unwrap();
         let _server = listener.accept().unwrap();
-        let estimated = round_trip(port).unwrap().unwrap();
+        let estimated = max_rtt(port).unwrap().unwrap();
         assert!(
             estimated > Duration::ZERO && estimated < Duration::from_secs(1),
             "{estimated:?}"
@@ -356,8 +356,8 @@ mod tests {
             framed.extend(BY_FAMILY.to_ne_bytes());
             framed.extend(&bytes);
             let mut each = |body: &[u8]| {
-                let _ = (inode(body), estimate(body));
-                address_in(body, NEAR).and(address_in(body, FAR)).map(|_| ())
+                let _ = (read_inode(body), read_rtt(body));
+                read_address(body, LOCAL_OFFSETS).and(read_address(body, REMOTE_OFFSETS)).map(|_| ())
             };
             let _ = read_messages(&bytes, &mut each);
             let _ = read_messages(&framed, &mut each);
@@ -365,7 +365,7 @@ mod tests {
     }
 
     /// Connects to a new listener on `bind_address`, and returns the client and server ends.
-    fn connected(bind_address: &str) -> (std::net::TcpStream, TcpStream) {
+    fn connect_pair(bind_address: &str) -> (std::net::TcpStream, TcpStream) {
         let listener = TcpListener::bind(bind_address).unwrap();
         let address = listener.local_addr().unwrap();
         let client = std::net::TcpStream::connect(address).unwrap();
@@ -378,8 +378,8 @@ mod tests {
     async fn peer_socket_is_found_while_open() {
         let own_uid = rustix::process::geteuid().as_raw();
         for bind_address in ["127.0.0.1:0", "[::1]:0"] {
-            let (client, accepted) = connected(bind_address);
-            let peer = far_end(&accepted).unwrap();
+            let (client, accepted) = connect_pair(bind_address);
+            let peer = peer_socket(&accepted).unwrap();
             let inode = rustix::fs::fstat(client.as_fd()).unwrap().st_ino;
             assert_eq!((peer.user, peer.inode), (own_uid, inode), "{bind_address}");
         }
@@ -387,17 +387,17 @@ mod tests {
 
     #[tokio::test]
     async fn closed_peer_has_no_socket() {
-        let (mut client, accepted) = connected("127.0.0.1:0");
+        let (mut client, accepted) = connect_pair("127.0.0.1:0");
         client.write_all(b"POST /reload HTTP/1.1\r\n").unwrap();
         drop(client);
-        assert_eq!(far_end(&accepted), None);
+        assert_eq!(peer_socket(&accepted), None);
 
         // The buffers are full, so the FIN never arrives. The kernel reports such an orphaned socket as owned by root.
-        let (mut client, accepted) = connected("127.0.0.1:0");
+        let (mut client, accepted) = connect_pair("127.0.0.1:0");
         client.set_nonblocking(true).unwrap();
         while client.write(&[b'x'; 65_536]).is_ok() {}
         drop(client);
-        assert_eq!(far_end(&accepted), None);
+        assert_eq!(peer_socket(&accepted), None);
     }
 
     #[tokio::test]
@@ -416,7 +416,7 @@ mod tests {
             inodes.push(rustix::fs::fstat(accepted.as_fd()).unwrap().st_ino);
             let matches = inodes
                 .iter()
-                .map(|inode| far_end_of(*inode, local, remote).is_some());
+                .map(|inode| peer_socket_of(*inode, local, remote).is_some());
             let matches: Vec<_> = matches.collect();
             assert_eq!(matches.iter().filter(|is_found| **is_found).count(), 1);
             assert_eq!(matches.last(), Some(&true));
@@ -435,7 +435,7 @@ mod tests {
         let _client = client.connect(mapped).await.unwrap();
         let (accepted, _) = listener.accept().unwrap();
         accepted.set_nonblocking(true).unwrap();
-        let peer = far_end(&TcpStream::from_std(accepted).unwrap());
+        let peer = peer_socket(&TcpStream::from_std(accepted).unwrap());
         assert_eq!(
             peer.map(|peer| peer.user),
             Some(rustix::process::geteuid().as_raw())

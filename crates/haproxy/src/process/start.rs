@@ -7,24 +7,24 @@ use std::process::Stdio;
 use std::time::Duration;
 
 use hafleet_kit::{file, memory};
-use hafleet_model::spec::{Finding, Findings};
+use hafleet_model::spec::{Diagnostic, Diagnostics};
 use rustix::process::Signal;
 use tokio::process::Command;
 
-use super::{ProcessId, holder_of};
-use crate::check::{Severity, findings};
-use crate::render::Rendered;
+use super::{ProcessId, port_owner};
+use crate::check::{Severity, parse_diagnostics};
+use crate::render::RenderedConfig;
 
 /// A failure to start HAProxy. The previous process keeps serving.
 #[derive(Debug, thiserror::Error)]
 pub enum StartError {
     /// HAProxy exited with these alerts. A port conflict also names the process that owns the port.
     #[error("HAProxy did not start: {0}")]
-    Refused(Findings),
+    Rejected(Diagnostics),
     /// HAProxy did not start in time and was killed. Transient.
-    #[error("HAProxy did not start within {} s and was killed", deadline.as_secs())]
+    #[error("HAProxy did not start within {} s and was killed", timeout.as_secs())]
     TimedOut {
-        deadline: Duration,
+        timeout: Duration,
     },
     #[error("{} could not be run", binary.display())]
     Run {
@@ -32,21 +32,21 @@ pub enum StartError {
         source: io::Error,
     },
     /// HAProxy started, but exited before it could be inspected.
-    #[error("HAProxy exited immediately after starting: {words}")]
-    Vanished {
-        words: String,
+    #[error("HAProxy exited immediately after starting: {stderr}")]
+    ExitedImmediately {
+        stderr: String,
     },
 }
 
 impl StartError {
     /// Builds the error from HAProxy's `stderr` about the file `config`, which contains `rendered`.
-    pub(crate) fn refused(stderr: &str, config: &Path, rendered: &Rendered) -> Self {
-        Self::Refused(refusals(findings(stderr, config, rendered), stderr))
+    pub(crate) fn from_stderr(stderr: &str, config: &Path, rendered: &RenderedConfig) -> Self {
+        Self::Rejected(alerts_or_stderr(parse_diagnostics(stderr, config, rendered), stderr))
     }
 }
 
 #[derive(Debug, Clone, Copy)]
-pub(crate) struct Attempt<'a> {
+pub(crate) struct StartOptions<'a> {
     pub(crate) binary: &'a Path,
     /// The configuration, which has already been checked.
     pub(crate) config: &'a Path,
@@ -54,9 +54,9 @@ pub(crate) struct Attempt<'a> {
     /// The runtime socket of the process whose listening sockets are taken over (`-x`).
     pub(crate) take_sockets_from: Option<&'a Path>,
     /// Whether unresolvable server hostnames are tolerated (`-dr`).
-    pub(crate) is_lenient: bool,
+    pub(crate) allows_unresolved_servers: bool,
     /// The time limit until HAProxy listens.
-    pub(crate) deadline: Duration,
+    pub(crate) timeout: Duration,
 }
 
 /// Starts HAProxy as a daemon that outlives the agent, and returns once it listens. With `-D`, the parent exits with
@@ -64,7 +64,7 @@ pub(crate) struct Attempt<'a> {
 ///
 /// `-sf` is never used, so a failed start does not affect the running process. If HAProxy exits with an error, the
 /// inner `Err` contains its standard error.
-pub(crate) async fn attempt(options: Attempt<'_>) -> Result<Result<ProcessId, String>, StartError> {
+pub(crate) async fn try_start(options: StartOptions<'_>) -> Result<Result<ProcessId, String>, StartError> {
     let _ = file::remove(options.pid_file);
     let mut command = Command::new(options.binary);
     command.arg("-D").arg("-f").arg(options.config);
@@ -72,13 +72,13 @@ pub(crate) async fn attempt(options: Attempt<'_>) -> Result<Result<ProcessId, St
     if let Some(socket) = options.take_sockets_from {
         command.arg("-x").arg(socket);
     }
-    if options.is_lenient {
+    if options.allows_unresolved_servers {
         command.arg("-dr");
     }
     let child = command
         .current_dir(options.config.parent().unwrap_or_else(|| Path::new("/")))
         .env_clear()
-        .envs(environment())
+        .envs(haproxy_environment())
         .stdin(Stdio::null())
         .stdout(Stdio::null())
         .stderr(Stdio::piped())
@@ -90,12 +90,12 @@ pub(crate) async fn attempt(options: Attempt<'_>) -> Result<Result<ProcessId, St
         source,
     };
     let child = child.map_err(run_error)?;
-    let Ok(output) = tokio::time::timeout(options.deadline, child.wait_with_output()).await else {
-        if let Some(process) = started(options.pid_file) {
+    let Ok(output) = tokio::time::timeout(options.timeout, child.wait_with_output()).await else {
+        if let Some(process) = process_of_pid_file(options.pid_file) {
             let _ = process.signal(Signal::KILL);
         }
         return Err(StartError::TimedOut {
-            deadline: options.deadline,
+            timeout: options.timeout,
         });
     };
     let output = output.map_err(run_error)?;
@@ -103,22 +103,22 @@ pub(crate) async fn attempt(options: Attempt<'_>) -> Result<Result<ProcessId, St
     if !output.status.success() {
         return Ok(Err(stderr.into_owned()));
     }
-    let process = started(options.pid_file).ok_or_else(|| StartError::Vanished {
-        words: stderr.trim().to_owned(),
+    let process = process_of_pid_file(options.pid_file).ok_or_else(|| StartError::ExitedImmediately {
+        stderr: stderr.trim().to_owned(),
     })?;
     Ok(Ok(process))
 }
 
 /// Returns the environment for HAProxy: this process's, without the variables that concern only the agent.
-pub(crate) fn environment() -> impl Iterator<Item = (OsString, OsString)> {
+pub(crate) fn haproxy_environment() -> impl Iterator<Item = (OsString, OsString)> {
     let is_agent_only =
-        |name: &OsStr, value: &OsStr| name == "NOTIFY_SOCKET" || memory::is_ours(name, value);
+        |name: &OsStr, value: &OsStr| name == "NOTIFY_SOCKET" || memory::is_malloc_tuning(name, value);
     std::env::vars_os().filter(move |(name, value)| !is_agent_only(name, value))
 }
 
 /// Returns the process that owns `pid_file`. On a full disk the file exists but is empty, so the process is found by
 /// its command line instead.
-fn started(pid_file: &Path) -> Option<ProcessId> {
+fn process_of_pid_file(pid_file: &Path) -> Option<ProcessId> {
     let names_pid_file = |process: &ProcessId| {
         let arguments = process.command_line();
         arguments.iter().any(|argument| Path::new(argument) == pid_file)
@@ -130,20 +130,20 @@ fn started(pid_file: &Path) -> Option<ProcessId> {
     }
 }
 
-fn refusals(messages: Vec<(Severity, Finding)>, stderr: &str) -> Findings {
+fn alerts_or_stderr(messages: Vec<(Severity, Diagnostic)>, stderr: &str) -> Diagnostics {
     let alerts: Vec<_> = messages
         .into_iter()
         .filter(|(severity, _)| *severity == Severity::Alert)
-        .map(|(_, diagnostic)| with_holder(diagnostic))
+        .map(|(_, diagnostic)| with_port_owner(diagnostic))
         .collect();
     if alerts.is_empty() {
-        return Finding::new("", stderr.trim()).into();
+        return Diagnostic::new("", stderr.trim()).into();
     }
-    Findings(alerts)
+    Diagnostics(alerts)
 }
 
 /// Appends the port's owner to an "Address already in use" diagnostic.
-fn with_holder(mut diagnostic: Finding) -> Finding {
+fn with_port_owner(mut diagnostic: Diagnostic) -> Diagnostic {
     if !diagnostic.message.contains("Address already in use") {
         return diagnostic;
     }
@@ -153,7 +153,7 @@ fn with_holder(mut diagnostic: Finding) -> Finding {
         .and_then(|(head, _)| head.rsplit_once(':'))
         .and_then(|(_, port)| port.parse::<u16>().ok());
     if let Some(port) = port {
-        let owner = holder_of(port).unwrap_or_else(|| "another program".to_owned());
+        let owner = port_owner(port).unwrap_or_else(|| "another program".to_owned());
         diagnostic.message = format!("{}; port {port} is taken by {owner}", diagnostic.message);
     }
     diagnostic

@@ -10,39 +10,39 @@ use hafleet_model::{Digest, Revision};
 use rustix::fs::FlockOperation;
 use rustix::process::Signal;
 
-use super::old::{self, OldProcesses};
+use super::old_processes::{self, OldProcesses};
 use super::verify;
 use crate::files::{FileError, Files};
-use crate::plan::Known;
+use crate::plan::AppliedConfig;
 use crate::process::{
-    AppliedState, ListeningSocket, OurProcess, ProcessId, Restored, find_ours, read_applied,
-    started_with,
+    AppliedState, ListeningSocket, ManagedProcess, ProcessId, Restored, find_managed, read_applied,
+    agent_start_paths,
 };
 use crate::render::Listener;
 use crate::runtime::{AdminState, RuntimeSocket};
-use crate::warming::Warming;
+use crate::slow_start::SlowStarts;
 
 /// The process that accepts new connections. It is cheap to clone, because it is polled every second.
 #[derive(Debug, Clone)]
-pub(super) struct Current {
+pub(super) struct ActiveProcess {
     pub(super) process: ProcessId,
     pub(super) generation: u64,
     pub(super) socket: PathBuf,
     /// The configuration last applied, or `None` if the applied state was lost.
-    pub(super) known: Option<Arc<Known>>,
+    pub(super) applied: Option<Arc<AppliedConfig>>,
     pub(super) revision: Option<Revision>,
     /// The listeners declared in the configuration.
     pub(super) listeners: Arc<[Listener]>,
     /// The listening sockets that the process had when it started serving.
     pub(super) sockets: Arc<[ListeningSocket]>,
     /// The servers whose slow start began in the previous process.
-    pub(super) warming: Warming,
+    pub(super) slow_starts: SlowStarts,
     /// The parts of the configuration that were omitted at startup, each with the reason.
-    pub(super) left_out: Vec<String>,
+    pub(super) omitted: Vec<String>,
 }
 
-impl Current {
-    fn noted(state: &AppliedState, files: &Files) -> Self {
+impl ActiveProcess {
+    fn from_applied_state(state: &AppliedState, files: &Files) -> Self {
         let moved = files.socket(state.generation);
         Self {
             process: state.process,
@@ -52,24 +52,24 @@ impl Current {
                 true => moved,
                 false => state.socket.clone(),
             },
-            known: Some(Arc::clone(&state.known)),
+            applied: Some(Arc::clone(&state.known)),
             revision: Some(state.revision),
             sockets: match &state.sockets {
                 Some(sockets) => sockets.as_slice().into(),
-                None => verify::sockets(state.process, &state.listeners),
+                None => verify::listening_sockets(state.process, &state.listeners),
             },
             listeners: state.listeners.as_slice().into(),
-            warming: Warming::default(),
-            left_out: state.left_out.clone(),
+            slow_starts: SlowStarts::default(),
+            omitted: state.left_out.clone(),
         }
     }
 }
 
-impl Current {
+impl ActiveProcess {
     /// Returns this state for `process`, which has taken over with the same configuration.
-    pub(super) fn goes_on_as(self, process: ProcessId) -> Self {
+    pub(super) fn with_process(self, process: ProcessId) -> Self {
         Self {
-            sockets: verify::sockets(process, &self.listeners),
+            sockets: verify::listening_sockets(process, &self.listeners),
             process,
             ..self
         }
@@ -79,17 +79,17 @@ impl Current {
 /// The processes and state recovered when the agent starts.
 #[derive(Debug)]
 pub(super) struct Adopted {
-    pub(super) current: Option<Current>,
+    pub(super) current: Option<ActiveProcess>,
     pub(super) old: OldProcesses,
     /// The highest generation ever started from this directory.
     pub(super) generation: u64,
     pub(super) was_applied: bool,
     /// The recorded manual server states.
-    pub(super) by_hand: BTreeMap<String, AdminState>,
+    pub(super) manual_states: BTreeMap<String, AdminState>,
     /// Whether an apply was interrupted, in which case it may have changed some server states.
-    pub(super) was_cut_short: bool,
+    pub(super) was_interrupted: bool,
     /// The lock on the directory from which the active process was started, if that is a different directory.
-    pub(super) former: Option<File>,
+    pub(super) previous_dir_lock: Option<File>,
 }
 
 /// Finds hafleet's HAProxy processes and selects the active one: the recorded process if it is still serving, otherwise
@@ -97,7 +97,7 @@ pub(super) struct Adopted {
 ///
 /// All others are soft-stopped, which also cleans up after an agent that died during a reload.
 pub(super) async fn adopt(files: &Files) -> Result<Adopted, FileError> {
-    let mut managed = find_ours(files);
+    let mut managed = find_managed(files);
     let recorded = match read_applied(files)? {
         Restored::Applied(state) => Some(state),
         Restored::Nothing => None,
@@ -111,7 +111,7 @@ pub(super) async fn adopt(files: &Files) -> Result<Adopted, FileError> {
     };
     let is_managed = |state: &&AppliedState| managed.iter().any(|candidate| candidate.process == state.process);
     let unmatched = recorded.as_deref().filter(|state| !is_managed(state));
-    let relocated = unmatched.and_then(|state| from_elsewhere(state, files));
+    let relocated = unmatched.and_then(|state| find_relocated(state, files));
     let mut previous_dir_lock = None;
     if let Some((candidate, lock)) = relocated {
         managed.push(candidate);
@@ -119,9 +119,9 @@ pub(super) async fn adopt(files: &Files) -> Result<Adopted, FileError> {
     }
     let mut was_interrupted = false;
     let current = match &recorded {
-        Some(state) if is_ours(state, files, &managed).await => {
-            was_interrupted = restore_file(files, state)?;
-            Some(Current::noted(state, files))
+        Some(state) if is_still_active(state, files, &managed).await => {
+            was_interrupted = restore_recorded_config(files, state)?;
+            Some(ActiveProcess::from_applied_state(state, files))
         }
         _ => newest_serving(files, &managed).await,
     };
@@ -139,15 +139,15 @@ pub(super) async fn adopt(files: &Files) -> Result<Adopted, FileError> {
     let recorded_generation = recorded.as_ref().map(|state| state.generation);
     let mut kept: Vec<_> = generations.clone().collect();
     kept.extend(current.as_ref().map(|current| current.generation));
-    files.sweep(&kept);
+    files.remove_stale_generations(&kept);
     Ok(Adopted {
         generation: generations.chain(recorded_generation).max().unwrap_or(0),
         was_applied: recorded.is_some() || current.is_some(),
-        by_hand: recorded.map(|state| state.by_hand).unwrap_or_default(),
+        manual_states: recorded.map(|state| state.by_hand).unwrap_or_default(),
         current,
         old,
-        was_cut_short: was_interrupted,
-        former: previous_dir_lock,
+        was_interrupted,
+        previous_dir_lock,
     })
 }
 
@@ -156,11 +156,11 @@ pub(super) async fn adopt(files: &Files) -> Result<Adopted, FileError> {
 ///
 /// If the original directory still exists, its lock is returned too. If an agent holds that lock, the process is not
 /// adopted.
-fn from_elsewhere(state: &AppliedState, files: &Files) -> Option<(OurProcess, Option<File>)> {
+fn find_relocated(state: &AppliedState, files: &Files) -> Option<(ManagedProcess, Option<File>)> {
     if !state.process.is_alive() {
         return None;
     }
-    let (config, _) = started_with(state.process)?;
+    let (config, _) = agent_start_paths(state.process)?;
     let dir = config.parent()?;
     let lock = match File::open(dir.join("lock")) {
         Ok(lock) if dir.canonicalize().ok().as_deref() != Some(files.dir()) => {
@@ -175,7 +175,7 @@ fn from_elsewhere(state: &AppliedState, files: &Files) -> Option<(OurProcess, Op
         to = %files.dir().display(),
         "adopted an HAProxy that was started from another data directory"
     );
-    let candidate = OurProcess {
+    let candidate = ManagedProcess {
         process: state.process,
         generation: state.generation,
     };
@@ -184,11 +184,11 @@ fn from_elsewhere(state: &AppliedState, files: &Files) -> Option<(OurProcess, Op
 
 /// Returns whether the recorded process is in `managed` and its runtime socket does not contradict that it is active.
 /// An unresponsive socket does not rule it out: the process may hang, or the socket file may have been deleted.
-async fn is_ours(state: &AppliedState, files: &Files, managed: &[OurProcess]) -> bool {
+async fn is_still_active(state: &AppliedState, files: &Files, managed: &[ManagedProcess]) -> bool {
     if !managed.iter().any(|candidate| candidate.process == state.process) {
         return false;
     }
-    let socket = Current::noted(state, files).socket;
+    let socket = ActiveProcess::from_applied_state(state, files).socket;
     match RuntimeSocket::new(&socket).info().await {
         // A stopping process is not active: an agent died after stopping it and before starting its successor.
         Ok(info) => info.pid == state.process.pid && !info.is_stopping,
@@ -204,18 +204,18 @@ pub(super) fn adopt_service(files: &Files) -> Result<Adopted, FileError> {
         Restored::Nothing | Restored::Unreadable(_) => None,
     };
     let was_interrupted = match &recorded {
-        Some(state) => restore_file(files, state)?,
+        Some(state) => restore_recorded_config(files, state)?,
         None => false,
     };
-    let current = recorded.as_deref().map(|state| Current::noted(state, files));
+    let current = recorded.as_deref().map(|state| ActiveProcess::from_applied_state(state, files));
     Ok(Adopted {
         generation: recorded.as_ref().map_or(0, |state| state.generation),
         was_applied: recorded.is_some(),
-        by_hand: recorded.map(|state| state.by_hand).unwrap_or_default(),
+        manual_states: recorded.map(|state| state.by_hand).unwrap_or_default(),
         current,
         old: OldProcesses::default(),
-        was_cut_short: was_interrupted,
-        former: None,
+        was_interrupted,
+        previous_dir_lock: None,
     })
 }
 
@@ -224,27 +224,27 @@ pub(super) fn adopt_service(files: &Files) -> Result<Adopted, FileError> {
 pub(super) fn hard_stop_after(files: &Files) -> Option<Duration> {
     let texts = [files.read_config(), files.read_previous()];
     let texts = texts.into_iter().filter_map(|text| text.ok().flatten());
-    let limits: Option<Vec<_>> = texts.map(|text| old::hard_stop_after(&text)).collect();
+    let limits: Option<Vec<_>> = texts.map(|text| old_processes::hard_stop_after(&text)).collect();
     limits?.into_iter().max()
 }
 
-async fn newest_serving(files: &Files, managed: &[OurProcess]) -> Option<Current> {
+async fn newest_serving(files: &Files, managed: &[ManagedProcess]) -> Option<ActiveProcess> {
     for candidate in managed.iter().rev() {
         let socket = files.socket(candidate.generation);
         let Ok(info) = RuntimeSocket::new(&socket).info().await else {
             continue;
         };
         if info.pid == candidate.process.pid && !info.is_stopping {
-            return Some(Current {
+            return Some(ActiveProcess {
                 process: candidate.process,
                 generation: candidate.generation,
                 socket,
-                known: None,
+                applied: None,
                 revision: None,
                 listeners: Arc::default(),
-                sockets: verify::sockets(candidate.process, &[]),
-                warming: Warming::default(),
-                left_out: Vec::new(),
+                sockets: verify::listening_sockets(candidate.process, &[]),
+                slow_starts: SlowStarts::default(),
+                omitted: Vec::new(),
             });
         }
     }
@@ -252,16 +252,16 @@ async fn newest_serving(files: &Files, managed: &[OurProcess]) -> Option<Current
 }
 
 /// Restores the recorded configuration file if an interrupted apply has replaced it.
-pub(super) fn mend_file(files: &Files) -> Result<(), FileError> {
+pub(super) fn recover_config_file(files: &Files) -> Result<(), FileError> {
     match read_applied(files)? {
-        Restored::Applied(state) => restore_file(files, &state).map(drop),
+        Restored::Applied(state) => restore_recorded_config(files, &state).map(drop),
         Restored::Nothing | Restored::Unreadable(_) => Ok(()),
     }
 }
 
 /// Restores the previous configuration file if it is the one that `state` records, and returns whether it did. This
 /// happens when an agent dies after writing a configuration and before activating it.
-fn restore_file(files: &Files, state: &AppliedState) -> Result<bool, FileError> {
+fn restore_recorded_config(files: &Files, state: &AppliedState) -> Result<bool, FileError> {
     let is_recorded = |text: Option<String>| {
         text.is_some_and(|text| Digest::of(text.as_bytes()) == state.file_digest)
     };

@@ -10,26 +10,26 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use hafleet_kit::Step;
-use hafleet_model::report::Change;
-use hafleet_model::spec::{Finding, Findings};
+use hafleet_model::report::ApplyMethod;
+use hafleet_model::spec::{Diagnostic, Diagnostics};
 use hafleet_model::{Digest, Revision};
 use rustix::process::Signal;
 
-use super::adopt::Current;
+use super::adopt::ActiveProcess;
 use super::changed_files::ChangedFiles;
 use super::pending_removals::PendingRemovals;
-use super::{ApplyError, Proxy, adopt, running};
-use crate::files::Pending;
-use crate::plan::{self, Known, Plan};
-use crate::process::{AppliedState, ProcessId, find_ours, take_remains_of_daemons, write_applied};
-use crate::render::Rendered;
+use super::{ApplyError, Proxy, adopt, runtime_state};
+use crate::files::UnsyncedFiles;
+use crate::plan::{self, AppliedConfig, Plan};
+use crate::process::{AppliedState, ProcessId, find_managed, reap_daemons, write_applied};
+use crate::render::RenderedConfig;
 use crate::runtime::RuntimeSocket;
 
 /// The result of a successful apply.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Applied {
+pub struct ApplyOutcome {
     /// The kind of change made. A runtime change is escalated to a reload if HAProxy rejects a command.
-    pub change: Change,
+    pub change: ApplyMethod,
     /// The plan that was executed.
     pub plan: Plan,
     pub duration: Duration,
@@ -45,12 +45,12 @@ impl Proxy {
     ///
     /// # Errors
     /// Fails if HAProxy is running but does not respond, or if the directory cannot be used.
-    pub async fn plan(&mut self, rendered: &Rendered) -> Result<Plan, ApplyError> {
-        if self.is_unfinished {
-            self.mend()?;
+    pub async fn plan(&mut self, rendered: &RenderedConfig) -> Result<Plan, ApplyError> {
+        if self.needs_recovery {
+            self.recover()?;
         }
-        self.find_again().await;
-        self.old.look_after();
+        self.refresh_service_process().await;
+        self.old.reap();
         Ok(self.inspector.plan(rendered).await?)
     }
 
@@ -59,10 +59,10 @@ impl Proxy {
     ///
     /// # Errors
     /// See [`Self::plan`].
-    pub async fn plan_soon(&mut self, rendered: &Rendered) -> Result<Plan, ApplyError> {
+    pub async fn plan_fast(&mut self, rendered: &RenderedConfig) -> Result<Plan, ApplyError> {
         let maps = self.map_ids(rendered).await;
-        if let Some((plan, applied)) = self.known_plan(rendered, &maps)
-            && let ChangedFiles::Nothing = self.inspector.newer_files(&applied, rendered).await
+        if let Some((plan, applied)) = self.incremental_plan(rendered, &maps)
+            && let ChangedFiles::Unchanged = self.inspector.check_external_files(&applied, rendered).await
         {
             return Ok(plan);
         }
@@ -70,37 +70,37 @@ impl Proxy {
     }
 
     /// Queries the IDs of the process's maps, but only if the maps of `rendered` differ from the applied ones.
-    async fn map_ids(&self, rendered: &Rendered) -> BTreeMap<String, u32> {
-        let is_unchanged = match &*self.inspector.shared.applied.lock() {
+    async fn map_ids(&self, rendered: &RenderedConfig) -> BTreeMap<String, u32> {
+        let is_unchanged = match &*self.inspector.shared.last_applied.lock() {
             Some((_, previous)) => previous.maps() == rendered.maps(),
             None => true,
         };
-        let Some(current) = self.inspector.alive().filter(|_| !is_unchanged) else {
+        let Some(current) = self.inspector.live_process().filter(|_| !is_unchanged) else {
             return BTreeMap::new();
         };
         let socket = RuntimeSocket::new(&current.socket);
-        let ids = running::map_ids(&socket, rendered, self.inspector.files()).await;
+        let ids = runtime_state::map_ids(&socket, rendered, self.inspector.files()).await;
         ids.unwrap_or_default()
     }
 
     /// Returns an incremental plan for `rendered` and the applied configuration, or `None` if HAProxy has to be queried
     /// for more than the IDs of its `maps`.
-    fn known_plan(
+    fn incremental_plan(
         &self,
-        rendered: &Rendered,
+        rendered: &RenderedConfig,
         maps: &BTreeMap<String, u32>,
-    ) -> Option<(Plan, Arc<Known>)> {
-        let current = self.inspector.alive()?;
-        let last_applied = self.inspector.shared.applied.lock();
+    ) -> Option<(Plan, Arc<AppliedConfig>)> {
+        let current = self.inspector.live_process()?;
+        let last_applied = self.inspector.shared.last_applied.lock();
         let (process, previous) = last_applied.as_ref()?;
-        let is_state_known = self.is_as_applied
-            && !self.is_unfinished
+        let is_state_known = self.is_in_sync
+            && !self.needs_recovery
             && current.process == *process
             && self.pending_removals.is_empty()
-            && current.warming.is_empty()
-            && current.left_out.is_empty();
-        let applied = current.known.filter(|_| is_state_known)?;
-        Some((plan::between(previous, rendered, &applied, maps)?, applied))
+            && current.slow_starts.is_empty()
+            && current.omitted.is_empty();
+        let applied = current.applied.filter(|_| is_state_known)?;
+        Some((plan::plan_incrementally(previous, rendered, &applied, maps)?, applied))
     }
 
     /// Plans and executes the change to `rendered`, the configuration of the spec's `revision`.
@@ -109,11 +109,11 @@ impl Proxy {
     /// See [`Self::plan`] and [`Self::execute`].
     pub async fn apply(
         &mut self,
-        rendered: &Rendered,
+        rendered: &RenderedConfig,
         revision: Revision,
-    ) -> Result<Applied, ApplyError> {
+    ) -> Result<ApplyOutcome, ApplyError> {
         let plan = self.plan(rendered).await?;
-        self.carry_out(plan, rendered, revision).await
+        self.execute(plan, rendered, revision).await
     }
 
     /// Executes `plan`, which must have just been made for `rendered`, the configuration of the spec's `revision`.
@@ -124,60 +124,60 @@ impl Proxy {
     /// # Errors
     /// After any error, HAProxy still runs its previous configuration without having lost a connection, and the file on
     /// disk matches it.
-    pub async fn carry_out(
+    pub async fn execute(
         &mut self,
         plan: Plan,
-        rendered: &Rendered,
+        rendered: &RenderedConfig,
         revision: Revision,
-    ) -> Result<Applied, ApplyError> {
-        self.is_unfinished = true;
-        let outcome = self.do_all_of(plan, rendered, revision).await?;
-        self.is_unfinished = false;
+    ) -> Result<ApplyOutcome, ApplyError> {
+        self.needs_recovery = true;
+        let outcome = self.execute_inner(plan, rendered, revision).await?;
+        self.needs_recovery = false;
         Ok(outcome)
     }
 
-    async fn do_all_of(
+    async fn execute_inner(
         &mut self,
         mut plan: Plan,
-        rendered: &Rendered,
+        rendered: &RenderedConfig,
         revision: Revision,
-    ) -> Result<Applied, ApplyError> {
+    ) -> Result<ApplyOutcome, ApplyError> {
         let started_at = Instant::now();
-        self.see_drift(&plan);
-        self.is_as_applied = false;
+        self.record_drift(&plan);
+        self.is_in_sync = false;
         let mut handover = None;
-        if plan.change == Change::Nothing || plan.change == Change::Runtime {
-            plan = self.apply_softly(rendered, revision, plan).await?;
-            self.is_as_applied = plan.change <= Change::Runtime;
+        if plan.change == ApplyMethod::Nothing || plan.change == ApplyMethod::Runtime {
+            plan = self.apply_at_runtime(rendered, revision, plan).await?;
+            self.is_in_sync = plan.change <= ApplyMethod::Runtime;
         }
-        if plan.change == Change::Reload || plan.change == Change::Start {
-            self.stopwatch.begin("read the servers' state");
+        if plan.change == ApplyMethod::Reload || plan.change == ApplyMethod::Start {
+            self.stopwatch.start("read the servers' state");
             // These are independent and mostly wait for I/O, so run them concurrently.
-            let (carried, binary_check) = tokio::join!(self.carry_state(rendered), self.look_at_binary());
+            let (carried, binary_check) = tokio::join!(self.save_server_state(rendered), self.check_binary());
             let replaced = match binary_check {
                 Ok(()) => self.replace(rendered, revision).await,
                 Err(error) => Err(error),
             };
-            self.forget_state();
+            self.clear_server_state();
             handover = replaced?;
             // The new process does not have the servers whose removal was pending.
             self.pending_removals = PendingRemovals::default();
-            self.newcomers.expect(carried.newcomers);
+            self.pending_servers.track(carried.pending_servers);
             self.current.send_modify(|current| {
                 if let Some(current) = current {
-                    current.warming = carried.warming;
+                    current.slow_starts = carried.slow_starts;
                 }
             });
-            self.stopwatch.begin("compare with the new process");
-            self.settle(rendered).await;
+            self.stopwatch.start("compare with the new process");
+            self.reconcile_after_start(rendered).await;
         }
         self.was_applied = true;
         let process = self.process();
-        *self.inspector.shared.applied.lock() = process.map(|process| (process, rendered.clone()));
-        self.keep_by_hand(rendered);
-        self.inspector.files().sweep_maps(rendered);
+        *self.inspector.shared.last_applied.lock() = process.map(|process| (process, rendered.clone()));
+        self.prune_manual_states(rendered);
+        self.inspector.files().remove_unused_maps(rendered);
         self.inspector.certificates().sweep(rendered);
-        Ok(Applied {
+        Ok(ApplyOutcome {
             change: plan.change,
             plan,
             duration: started_at.elapsed(),
@@ -192,7 +192,7 @@ impl Proxy {
     }
 
     /// Records the drift that `plan` found, and logs each new item once.
-    fn see_drift(&mut self, plan: &Plan) {
+    fn record_drift(&mut self, plan: &Plan) {
         for line in plan.drift.iter().filter(|line| !self.drift.contains(line)) {
             tracing::warn!(line, "drift detected: HAProxy was changed outside hafleet");
         }
@@ -208,29 +208,29 @@ impl Proxy {
     }
 
     /// Returns the complete configuration file for a process whose runtime socket is `socket`.
-    pub(super) fn file_of(&self, rendered: &Rendered, socket: &Path) -> Result<String, ApplyError> {
+    pub(super) fn config_text(&self, rendered: &RenderedConfig, socket: &Path) -> Result<String, ApplyError> {
         let prelude = self.inspector.prelude(rendered, socket).map_err(|error| {
-            ApplyError::Invalid(Findings::from(Finding::new("", error.to_string())))
+            ApplyError::Invalid(Diagnostics::from(Diagnostic::new("", error.to_string())))
         })?;
         Ok(rendered.file(&prelude))
     }
 
     /// Writes the auxiliary files that the configuration refers to.
-    pub(super) fn lay_out(&self, rendered: &Rendered) -> Result<Pending, ApplyError> {
+    pub(super) fn write_aux_files(&self, rendered: &RenderedConfig) -> Result<UnsyncedFiles, ApplyError> {
         let files = self.inspector.files();
-        let previous_files = match rendered.given().is_empty() {
+        let previous_files = match rendered.spec_files().is_empty() {
             true => None,
             false => {
-                let applied = self.inspector.shared.applied.lock();
+                let applied = self.inspector.shared.last_applied.lock();
                 let previous = applied.as_ref().map(|(_, previous)| previous);
-                previous.map(|previous| (files.maps_dir(previous), previous.given().to_vec()))
+                previous.map(|previous| (files.maps_dir(previous), previous.spec_files().to_vec()))
             }
         };
         Ok(files.write_maps(rendered, previous_files.as_ref())?)
     }
 
     /// Removes the sockets and PID files of processes that have exited.
-    pub(super) fn sweep(&self) {
+    pub(super) fn remove_stale_files(&self) {
         let mut kept: Vec<_> = self.old.generations().collect();
         kept.extend(
             self.current
@@ -238,13 +238,13 @@ impl Proxy {
                 .as_ref()
                 .map(|current| current.generation),
         );
-        self.inspector.files().sweep(&kept);
+        self.inspector.files().remove_stale_generations(&kept);
     }
 
     /// Cleans up after an interrupted apply: restores the configuration file that is in effect, and soft-stops stray
     /// processes.
-    fn mend(&mut self) -> Result<(), ApplyError> {
-        adopt::mend_file(self.inspector.files())?;
+    fn recover(&mut self) -> Result<(), ApplyError> {
+        adopt::recover_config_file(self.inspector.files())?;
         self.retire_strays();
         Ok(())
     }
@@ -259,30 +259,30 @@ impl Proxy {
             .borrow()
             .as_ref()
             .map(|current| current.process);
-        for managed in find_ours(self.inspector.files()) {
-            if Some(managed.process) != current && !self.old.has(managed.process) {
+        for managed in find_managed(self.inspector.files()) {
+            if Some(managed.process) != current && !self.old.contains(managed.process) {
                 let _ = managed.process.signal(Signal::USR1);
                 self.retire(managed.process, managed.generation);
             }
         }
-        take_remains_of_daemons(current);
+        reap_daemons(current);
     }
 
     /// Tracks `process` as an old process, which may drain until its `hard-stop-after` expires.
     pub(super) fn retire(&mut self, process: ProcessId, generation: u64) {
         let limit = adopt::hard_stop_after(self.inspector.files());
         self.old.add(process, generation, limit);
-        self.old.look_after();
+        self.old.reap();
     }
 
     /// Writes the applied state for `current`, whose configuration file is `text`, to `applied.json`.
-    pub(super) fn note(
+    pub(super) fn persist_state(
         &self,
-        current: &Current,
+        current: &ActiveProcess,
         revision: Revision,
         text: &str,
     ) -> Result<(), ApplyError> {
-        let Some(applied) = current.known.clone() else {
+        let Some(applied) = current.applied.clone() else {
             return Ok(());
         };
         let state = AppliedState {
@@ -296,8 +296,8 @@ impl Proxy {
             haproxy: self.binary().version,
             listeners: current.listeners.to_vec(),
             sockets: Some(current.sockets.to_vec()),
-            left_out: current.left_out.clone(),
-            by_hand: self.inspector.by_hand().servers(),
+            left_out: current.omitted.clone(),
+            by_hand: self.inspector.manual_states().servers(),
         };
         write_applied(self.inspector.files(), &state)?;
         Ok(())

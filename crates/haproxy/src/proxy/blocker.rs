@@ -11,10 +11,10 @@ use hafleet_model::spec::Network;
 
 use super::Inspector;
 use crate::files::FileError;
-use crate::patterns::{Accepts, Edit, Usage};
+use crate::patterns::{PatternType, PatternEdit, PatternUsage};
 use crate::process::ProcessId;
-use crate::render::BLOCKS;
-use crate::runtime::{Patterns, RuntimeError, RuntimeSocket};
+use crate::render::BLOCKLIST_MAP;
+use crate::runtime::{PatternRef, RuntimeError, RuntimeSocket};
 
 /// A failure to apply the blocklist.
 #[derive(Debug, thiserror::Error)]
@@ -22,9 +22,9 @@ pub enum BlockError {
     /// The configuration has no rule that consults the blocklist.
     #[error(
         "the configuration has no rule that rejects blocked clients; add `{}` to your frontends, before other rules",
-        crate::render::REFUSAL_OF_BLOCKED[0]
+        crate::render::BLOCKLIST_DENY_RULES[0]
     )]
-    NotAsked,
+    NoBlockRule,
     /// HAProxy rejected the update or did not respond.
     #[error(transparent)]
     Runtime(#[from] RuntimeError),
@@ -34,7 +34,7 @@ pub enum BlockError {
 }
 
 /// The number of rejected requests and connections per blocked CIDR.
-pub type Refused = BTreeMap<Network, u64>;
+pub type BlockCounts = BTreeMap<Network, u64>;
 
 /// Manages the blocklist of one HAProxy. It is cheap to clone, and all instances for the same HAProxy share their
 /// state.
@@ -43,41 +43,41 @@ pub struct Blocker(Inspector);
 
 /// Rejection counts accumulated across reloads.
 #[derive(Debug)]
-pub(super) struct Tally {
+pub(super) struct BlockTally {
     since: SystemTime,
     process: Option<ProcessId>,
     /// The latest counts of the active process.
-    now: Refused,
+    current: BlockCounts,
     /// The sum of the counts of all earlier processes.
-    before: Refused,
+    previous: BlockCounts,
 }
 
-impl Default for Tally {
+impl Default for BlockTally {
     fn default() -> Self {
         Self {
             since: SystemTime::now(),
             process: None,
-            now: Refused::new(),
-            before: Refused::new(),
+            current: BlockCounts::new(),
+            previous: BlockCounts::new(),
         }
     }
 }
 
-impl Tally {
+impl BlockTally {
     /// Records the latest `counts` of `process`.
-    fn note(&mut self, process: ProcessId, counts: Refused) {
+    fn record(&mut self, process: ProcessId, counts: BlockCounts) {
         if self.process != Some(process) {
             self.process = Some(process);
-            for (network, count) in std::mem::take(&mut self.now) {
-                *self.before.entry(network).or_default() += count;
+            for (network, count) in std::mem::take(&mut self.current) {
+                *self.previous.entry(network).or_default() += count;
             }
         }
-        self.now = counts;
+        self.current = counts;
     }
 
-    fn total(&self) -> Refused {
-        let mut total = self.before.clone();
-        for (network, count) in &self.now {
+    fn total(&self) -> BlockCounts {
+        let mut total = self.previous.clone();
+        for (network, count) in &self.current {
             *total.entry(*network).or_default() += count;
         }
         total
@@ -91,13 +91,13 @@ impl Blocker {
 
     /// Returns the most recent active process, which may have exited since.
     pub fn process(&self) -> Option<ProcessId> {
-        let serving = self.0.serving();
+        let serving = self.0.watch_active();
         serving.borrow().as_ref().map(|current| current.process)
     }
 
     /// Waits until a process other than `last_seen` is active.
-    pub async fn replaced(&self, last_seen: Option<ProcessId>) {
-        let mut serving = self.0.serving();
+    pub async fn wait_for_new_process(&self, last_seen: Option<ProcessId>) {
+        let mut serving = self.0.watch_active();
         let changed = serving.wait_for(|current| {
             let process = current.as_ref().map(|current| current.process);
             process.is_some() && process != last_seen
@@ -117,73 +117,73 @@ impl Blocker {
             .iter()
             .map(|network| format!("{network} {network}\n"));
         let text: String = lines.collect();
-        let runtime_result = self.tell(&text).await;
-        self.0.files().write_blocks(&text)?;
+        let runtime_result = self.update_runtime_map(&text).await;
+        self.0.files().write_blocklist(&text)?;
         runtime_result
     }
 
     /// Updates the active process's blocklist map to `desired`. Does nothing if HAProxy is not running.
-    async fn tell(&self, desired: &str) -> Result<(), BlockError> {
-        let Some(current) = self.0.alive() else {
+    async fn update_runtime_map(&self, desired: &str) -> Result<(), BlockError> {
+        let Some(current) = self.0.live_process() else {
             return Ok(());
         };
         let socket = RuntimeSocket::new(&current.socket);
         let root = self.0.files().maps_root();
         let mut maps = socket.maps().await?.into_iter();
-        let map = maps.find(|map| map.path.starts_with(&root) && map.path.ends_with(BLOCKS));
+        let map = maps.find(|map| map.path.starts_with(&root) && map.path.ends_with(BLOCKLIST_MAP));
         let Some(map) = map else {
             return match desired {
                 "" => Ok(()),
-                _ => Err(BlockError::NotAsked),
+                _ => Err(BlockError::NoBlockRule),
             };
         };
         let entries = socket.map(map.id).await?.into_iter();
         let actual: String = entries
             .map(|(key, value)| format!("{key} {value}\n"))
             .collect();
-        let usage = Usage {
+        let usage = PatternUsage {
             has_values: true,
             is_ordered: false,
-            keys: Accepts::Networks,
-            values: Accepts::Text,
+            keys: PatternType::Networks,
+            values: PatternType::Text,
         };
-        if let Some(edit) = Edit::between(&actual, &desired.into(), usage) {
-            socket.edit(&Patterns::of_map(map.id), &edit).await?;
+        if let Some(edit) = PatternEdit::between(&actual, &desired.into(), usage) {
+            socket.edit_patterns(&PatternRef::for_map(map.id), &edit).await?;
         }
         Ok(())
     }
 
     /// Returns the rejection counts and the time at which counting started. If HAProxy does not respond, the last known
     /// counts are returned.
-    pub async fn refused(&self) -> (Refused, SystemTime) {
-        let counts = self.count().await;
+    pub async fn counts(&self) -> (BlockCounts, SystemTime) {
+        let counts = self.query_counts().await;
         let mut tally = self.0.shared.blocked.lock();
         match counts {
-            Ok(Some((process, counts))) => tally.note(process, counts),
+            Ok(Some((process, counts))) => tally.record(process, counts),
             Ok(None) => {}
             Err(error) => tracing::debug!(%error, "failed to read the blocklist counters"),
         }
         (tally.total(), tally.since)
     }
 
-    async fn count(&self) -> Result<Option<(ProcessId, Refused)>, RuntimeError> {
-        let Some(current) = self.0.alive() else {
+    async fn query_counts(&self) -> Result<Option<(ProcessId, BlockCounts)>, RuntimeError> {
+        let Some(current) = self.0.live_process() else {
             return Ok(None);
         };
         let tables = {
-            let applied = self.0.shared.applied.lock();
+            let applied = self.0.shared.last_applied.lock();
             let applied = applied.as_ref();
             let applied = applied.filter(|(process, _)| *process == current.process);
-            applied.map(|(_, rendered)| rendered.counting().to_vec())
+            applied.map(|(_, rendered)| rendered.block_counting_frontends().to_vec())
         };
         let Some(tables) = tables else {
             return Ok(None);
         };
         let socket = RuntimeSocket::new(&current.socket);
-        let mut counts = Refused::new();
-        let non_empty = socket.used_tables().await?;
+        let mut counts = BlockCounts::new();
+        let non_empty = socket.non_empty_tables().await?;
         for table in tables.into_iter().filter(|table| non_empty.contains(table)) {
-            for (key, count) in socket.connections_counted(&table).await? {
+            for (key, count) in socket.connection_counts(&table).await? {
                 if let Ok(network) = key.parse() {
                     *counts.entry(network).or_default() += count;
                 }

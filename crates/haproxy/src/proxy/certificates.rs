@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use super::{ApplyError, PlanError, Proxy};
-use crate::plan::Known;
+use crate::plan::AppliedConfig;
 use crate::runtime::RuntimeSocket;
 
 impl Proxy {
@@ -20,10 +20,10 @@ impl Proxy {
         let Some(mut current) = current.filter(|current| current.process.is_alive()) else {
             return Ok(Vec::new());
         };
-        let (Some(applied), Some(revision)) = (&current.known, current.revision) else {
+        let (Some(applied), Some(revision)) = (&current.applied, current.revision) else {
             return Ok(Vec::new());
         };
-        let mut applied = Known::clone(applied);
+        let mut applied = AppliedConfig::clone(applied);
         let held = self.inspector.certificates().held();
         let socket = RuntimeSocket::new(&current.socket);
         let mut names = Vec::new();
@@ -40,9 +40,9 @@ impl Proxy {
         if names.is_empty() {
             return Ok(names);
         }
-        current.known = Some(Arc::new(applied));
+        current.applied = Some(Arc::new(applied));
         if let Some(text) = self.inspector.files().read_config()? {
-            self.note(&current, revision, &text)?;
+            self.persist_state(&current, revision, &text)?;
         }
         self.current.send_replace(Some(current));
         Ok(names)

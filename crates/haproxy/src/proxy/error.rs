@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use hafleet_model::spec::Findings;
+use hafleet_model::spec::Diagnostics;
 
 use super::verify::VerifyError;
 use crate::binary::BinaryError;
@@ -28,9 +28,9 @@ pub enum OpenError {
         fault: String,
     },
     /// The `settle` time exceeds the period for which packets may be dropped.
-    #[error("settle is {} ms, but the maximum is {} ms", asked.as_millis(), limit.as_millis())]
+    #[error("settle is {} ms, but the maximum is {} ms", configured.as_millis(), limit.as_millis())]
     SettleTooLong {
-        asked: Duration,
+        configured: Duration,
         limit: Duration,
     },
 }
@@ -44,7 +44,7 @@ pub struct PlanError(#[from] pub RuntimeError);
 #[derive(Debug, thiserror::Error)]
 pub enum ApplyError {
     #[error("HAProxy rejected the configuration: {0}")]
-    Invalid(Findings),
+    Invalid(Diagnostics),
     /// The validation could not be run.
     #[error(transparent)]
     Tool(#[from] ToolError),

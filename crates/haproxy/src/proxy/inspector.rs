@@ -1,8 +1,8 @@
 //! Renders, validates and plans configurations without changing HAProxy. These operations can run while a change is in
 //! progress.
 
-mod counts;
-mod words;
+mod rate_limits;
+mod stats;
 
 use std::ffi::OsStr;
 use std::net::{Ipv6Addr, TcpListener};
@@ -10,55 +10,55 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use hafleet_model::report::{Change, NodeContext};
+use hafleet_model::report::{ApplyMethod, NodeContext};
 use hafleet_model::secrets::Confidential;
-use hafleet_model::spec::{Finding, Findings, RouteTest, Standing};
+use hafleet_model::spec::{Diagnostic, Diagnostics, RouteTest, SpecPermission};
 use hafleet_model::{Digest, Spec};
 use parking_lot::Mutex;
 use tokio::sync::watch;
 
-use super::adopt::Current;
-use super::blocker::Tally;
-use super::by_hand::ByHand;
-use super::changed_files::{ChangedFiles, Refused};
-use super::named::{config_dir, start_dir};
+use super::adopt::ActiveProcess;
+use super::blocker::BlockTally;
+use super::manual_states::ManualStates;
+use super::changed_files::{ChangedFiles, RejectedFiles};
+use super::config_paths::{config_dir, start_dir};
 use super::old_stats::OldStats;
-use super::runtime_apply::is_sure_to_pass;
-use super::{OpenError, PlanError, Settings, running};
+use super::runtime_apply::is_known_valid;
+use super::{OpenError, PlanError, Settings, runtime_state};
 use crate::binary::{Binary, Version};
-use crate::certificates::{Certificates, Held};
-use crate::check::{CheckError, Checker, Start, ToolError};
-use crate::dry_run::{Subject, Way};
+use crate::certificates::{Certificates, InstalledCertificates};
+use crate::check::{CheckError, Checker, StartContext, ToolError};
+use crate::dry_run::{DryRunInput, RouteTrace};
 use crate::files::Files;
-use crate::plan::{Known, Plan, Running};
+use crate::plan::{AppliedConfig, Plan, RuntimeState};
 use crate::process::ProcessId;
 use crate::render::{
-    Families, GivenFile, Machine, Prelude, RenderError, Rendered, UnspeakablePath, quote_word,
+    AddressFamilies, RenderedSpecFile, HaproxyPlatform, Prelude, RenderError, RenderedConfig, UnquotablePathError, quote_word,
 };
 use crate::runtime::RuntimeError;
 use crate::sandbox::Sandbox;
-use crate::user::{Becomes, Means, ProcessUser};
+use crate::user::{RunAs, PrivilegeDrop, ProcessUser};
 use crate::{plan, render};
 
-pub use words::ProcessWords;
+pub use stats::RawStats;
 
 /// How long a successful validation is reused before a start.
-const STILL_VALID: Duration = Duration::from_secs(5);
+const VALIDATION_TTL: Duration = Duration::from_secs(5);
 
 /// A shared handle for inspecting one HAProxy. It is cheap to clone and keeps the directory locked, but never changes
 /// the configuration.
 #[derive(Debug, Clone)]
 pub struct Inspector {
     pub(super) shared: Arc<Shared>,
-    current: watch::Receiver<Option<Current>>,
+    current: watch::Receiver<Option<ActiveProcess>>,
 }
 
 /// A successful validation by HAProxy.
 #[derive(Debug)]
-struct Passed {
+struct Validation {
     digest: Digest,
-    at: Instant,
-    warnings: Vec<Finding>,
+    validated_at: Instant,
+    warnings: Vec<Diagnostic>,
 }
 
 #[derive(Debug)]
@@ -67,29 +67,29 @@ pub(super) struct Shared {
     /// `None` on a node without HAProxy.
     binary: Option<Binary>,
     files: Files,
-    machine: Mutex<Machine>,
+    machine: Mutex<HaproxyPlatform>,
     certificates: Certificates,
-    means: Means,
-    by_hand: ByHand,
+    privilege_drop: PrivilegeDrop,
+    manual_states: ManualStates,
     old_stats: OldStats,
-    refused: Refused,
+    rejected_files: RejectedFiles,
     /// The rejection counts of blocked clients.
-    pub(super) blocked: Mutex<Tally>,
+    pub(super) blocked: Mutex<BlockTally>,
     /// The most recent successful validation.
-    passed: Mutex<Option<Passed>>,
-    last: Mutex<Option<Arc<Last>>>,
+    last_validation: Mutex<Option<Validation>>,
+    last_render: Mutex<Option<Arc<CachedRender>>>,
     /// The process and configuration of the last apply.
-    pub(super) applied: Mutex<Option<(ProcessId, Rendered)>>,
+    pub(super) last_applied: Mutex<Option<(ProcessId, RenderedConfig)>>,
 }
 
 /// The last rendering and its inputs. It is cached because a leader renders each spec twice: to validate it and to
 /// apply it.
 #[derive(Debug)]
-struct Last {
+struct CachedRender {
     spec: Spec,
-    machine: Machine,
-    held: Arc<Held>,
-    rendered: Rendered,
+    machine: HaproxyPlatform,
+    held: Arc<InstalledCertificates>,
+    rendered: RenderedConfig,
 }
 
 impl Inspector {
@@ -98,24 +98,24 @@ impl Inspector {
         binary: Option<Binary>,
         files: Files,
         certificates: Certificates,
-        manual_states: ByHand,
-        current: watch::Receiver<Option<Current>>,
+        manual_states: ManualStates,
+        current: watch::Receiver<Option<ActiveProcess>>,
     ) -> Self {
         let version = binary.as_ref().map(|binary| binary.version);
         let shared = Shared {
-            means: Means::of(&settings.process, &files),
+            privilege_drop: PrivilegeDrop::detect(&settings.process, &files),
             settings,
             binary,
             files,
-            machine: Mutex::new(Machine::new(families(), version)),
+            machine: Mutex::new(HaproxyPlatform::new(detect_address_families(), version)),
             certificates,
-            by_hand: manual_states,
+            manual_states,
             old_stats: OldStats::default(),
-            refused: Refused::default(),
+            rejected_files: RejectedFiles::default(),
             blocked: Mutex::default(),
-            passed: Mutex::default(),
-            last: Mutex::default(),
-            applied: Mutex::default(),
+            last_validation: Mutex::default(),
+            last_render: Mutex::default(),
+            last_applied: Mutex::default(),
         };
         Self {
             shared: Arc::new(shared),
@@ -141,10 +141,10 @@ impl Inspector {
     /// # Errors
     /// Fails if the directory cannot be used.
     pub async fn without_haproxy(settings: Settings) -> Result<Self, OpenError> {
-        let files = super::take_hold(&settings).await?;
+        let files = super::lock_directories(&settings).await?;
         let certificates = Certificates::open(files.dir())?;
         let (_, no_process) = watch::channel(None);
-        let manual_states = ByHand::default();
+        let manual_states = ManualStates::default();
         Ok(Self::new(
             settings,
             None,
@@ -156,14 +156,14 @@ impl Inspector {
     }
 
     /// Returns the properties of this machine that affect rendering. They change when HAProxy is upgraded.
-    pub fn machine(&self) -> Machine {
+    pub fn machine(&self) -> HaproxyPlatform {
         *self.shared.machine.lock()
     }
 
     /// Sets the HAProxy version for which configurations are rendered.
-    pub(super) fn suit(&self, version: Version) {
+    pub(super) fn set_target_version(&self, version: Version) {
         let mut machine = self.shared.machine.lock();
-        *machine = Machine::new(machine.families, Some(version));
+        *machine = HaproxyPlatform::new(machine.families, Some(version));
     }
 
     /// Returns the HAProxy binary, or `None` on a node without HAProxy.
@@ -172,7 +172,7 @@ impl Inspector {
     }
 
     /// Returns the path of the HAProxy binary, or `None` on a node without HAProxy.
-    pub fn program(&self) -> Option<&Path> {
+    pub fn binary_path(&self) -> Option<&Path> {
         self.binary().map(|binary| binary.path.as_path())
     }
 
@@ -184,16 +184,16 @@ impl Inspector {
     ///
     /// # Errors
     /// Returns diagnostics for the parts of the spec that cannot be rendered.
-    pub fn render(&self, mut spec: Spec) -> Result<Rendered, RenderError> {
+    pub fn render(&self, mut spec: Spec) -> Result<RenderedConfig, RenderError> {
         let certificates = &self.shared.certificates;
-        let held = certificates.held_for(&spec.certificates, &self.node().certificate_dir);
+        let held = certificates.for_orders(&spec.certificates, &self.node().certificate_dir);
         if let Some(binary) = &self.shared.binary {
-            fit(&mut spec, binary.version);
+            drop_unsupported_settings(&mut spec, binary.version);
         }
         let machine = self.machine();
-        let last = self.shared.last.lock().clone();
+        let last = self.shared.last_render.lock().clone();
         let cached = last.as_ref().filter(|last| {
-            last.machine == machine && last.held.is_rendered_as(&held) && last.spec == spec
+            last.machine == machine && last.held.renders_same_as(&held) && last.spec == spec
         });
         let rendered = match cached {
             Some(last) if Arc::ptr_eq(&last.held, &held) => Ok(last.rendered.clone()),
@@ -208,34 +208,34 @@ impl Inspector {
             ),
         };
         if let (None, Ok(rendered)) = (cached, &rendered) {
-            let last = Last {
+            let last = CachedRender {
                 spec,
                 machine,
                 held,
                 rendered: rendered.clone(),
             };
-            *self.shared.last.lock() = Some(Arc::new(last));
+            *self.shared.last_render.lock() = Some(Arc::new(last));
         }
         rendered.map(|mut rendered| {
             if !self.settings().process.is_service() {
-                rendered.without_master();
+                rendered.disable_master_worker();
             }
             if self.binary().is_some_and(|binary| !binary.has_idle_close) {
-                rendered.without_idle_close();
+                rendered.disable_idle_close();
             }
-            self.shared.by_hand.ask(&mut rendered);
+            self.shared.manual_states.apply_to(&mut rendered);
             rendered
         })
     }
 
     /// Returns the servers that were out of service when the agent took over HAProxy and that keep their state.
-    pub fn by_hand(&self) -> &ByHand {
-        &self.shared.by_hand
+    pub fn manual_states(&self) -> &ManualStates {
+        &self.shared.manual_states
     }
 
     /// Returns the complete file for `rendered`, with its maps as comments. It uses the active process's runtime
     /// socket; the next generation's file differs only in that path.
-    pub fn preview(&self, rendered: &Rendered) -> String {
+    pub fn preview(&self, rendered: &RenderedConfig) -> String {
         let current = self
             .current
             .borrow()
@@ -252,8 +252,8 @@ impl Inspector {
     ///
     /// # Errors
     /// Returns HAProxy's errors, mapped to spec paths, or an error if HAProxy could not be run.
-    pub async fn check(&self, rendered: &Rendered) -> Result<Vec<Finding>, CheckError> {
-        self.check_for(rendered, Standing::MayApply).await
+    pub async fn check(&self, rendered: &RenderedConfig) -> Result<Vec<Diagnostic>, CheckError> {
+        self.check_for(rendered, SpecPermission::Apply).await
     }
 
     /// Like [`Self::check`], for a spec proposed by a caller with `permission`.
@@ -262,19 +262,19 @@ impl Inspector {
     /// See [`Self::check`].
     pub async fn check_for(
         &self,
-        rendered: &Rendered,
-        permission: Standing,
-    ) -> Result<Vec<Finding>, CheckError> {
-        let start = self.start_of_service(rendered);
-        let (socket, certificates) = self.places();
+        rendered: &RenderedConfig,
+        permission: SpecPermission,
+    ) -> Result<Vec<Diagnostic>, CheckError> {
+        let start = self.service_environment(rendered);
+        let (socket, certificates) = self.validation_paths();
         let checker = self.checker(&socket, &certificates)?;
         let mut warnings = checker.check_with(rendered, permission, &start).await?;
-        warnings.extend(rendered.left_to_agent());
-        warnings.extend(rendered.unheard_issuers());
-        if permission == Standing::MayApply {
-            *self.shared.passed.lock() = Some(Passed {
+        warnings.extend(rendered.master_worker_warnings());
+        warnings.extend(rendered.acme_listener_warning());
+        if permission == SpecPermission::Apply {
+            *self.shared.last_validation.lock() = Some(Validation {
                 digest: rendered.digest(),
-                at: Instant::now(),
+                validated_at: Instant::now(),
                 warnings: warnings.clone(),
             });
         }
@@ -286,18 +286,18 @@ impl Inspector {
     ///
     /// # Errors
     /// Fails if HAProxy rejects the configuration or cannot be run.
-    pub async fn ways(
+    pub async fn trace_routes(
         &self,
-        subject: Subject<'_>,
+        subject: DryRunInput<'_>,
         tests: &[RouteTest],
-    ) -> Result<Vec<Result<Way, String>>, CheckError> {
-        let (socket, certificates) = self.places();
+    ) -> Result<Vec<Result<RouteTrace, String>>, CheckError> {
+        let (socket, certificates) = self.validation_paths();
         let checker = self.checker(&socket, &certificates)?;
-        checker.ways(subject, tests).await
+        checker.trace_routes(subject, tests).await
     }
 
     /// Returns the runtime socket path and the certificate directories to use for validation.
-    fn places(&self) -> (PathBuf, [PathBuf; 2]) {
+    fn validation_paths(&self) -> (PathBuf, [PathBuf; 2]) {
         let certificates = [
             PathBuf::from(&self.shared.settings.node.certificate_dir),
             self.shared.certificates.dir().to_owned(),
@@ -313,21 +313,21 @@ impl Inspector {
     ) -> Result<Checker<'a>, ToolError> {
         let settings = &self.shared.settings;
         Ok(Checker {
-            binary: self.shared.binary.as_ref().ok_or(ToolError::Absent)?,
+            binary: self.shared.binary.as_ref().ok_or(ToolError::NoHaproxy)?,
             sandbox: &settings.sandbox,
             socket,
             dir: self.shared.files.dir(),
             certificates,
             hidden: &settings.hidden,
-            deadline: settings.start_timeout,
+            timeout: settings.start_timeout,
         })
     }
 
     /// Returns the directories and environment with which the service starts HAProxy, if `rendered` may depend on them.
     /// Variables that belong to the service manager or to HAProxy itself are excluded.
-    fn start_of_service(&self, rendered: &Rendered) -> Start {
+    fn service_environment(&self, rendered: &RenderedConfig) -> StartContext {
         if !self.settings().process.is_service() || !rendered.has_verbatim() {
-            return Start::default();
+            return StartContext::default();
         }
         let processes = self.service_processes();
         let first = processes.first().filter(|_| rendered.body().contains('$'));
@@ -341,7 +341,7 @@ impl Inspector {
             !is_linker_variable && !name.starts_with("HAPROXY_") && !reserved.contains(&&*name)
         };
         let environment = environment.unwrap_or_default().into_iter();
-        Start {
+        StartContext {
             variables: environment.filter(|(name, _)| is_user_defined(name)).collect(),
             directory: start_dir(&processes),
             config_dir: processes.first().and_then(|process| config_dir(*process)),
@@ -349,11 +349,11 @@ impl Inspector {
     }
 
     /// Validates `rendered` unless it passed validation moments ago, as it has on the leader when the spec was written.
-    pub(super) async fn check_once(&self, rendered: &Rendered) -> Result<(), CheckError> {
-        let is_fresh = |validation: &Passed| {
-            validation.digest == rendered.digest() && validation.at.elapsed() < STILL_VALID
+    pub(super) async fn check_cached(&self, rendered: &RenderedConfig) -> Result<(), CheckError> {
+        let is_fresh = |validation: &Validation| {
+            validation.digest == rendered.digest() && validation.validated_at.elapsed() < VALIDATION_TTL
         };
-        let has_passed = self.shared.passed.lock().as_ref().is_some_and(is_fresh);
+        let has_passed = self.shared.last_validation.lock().as_ref().is_some_and(is_fresh);
         match has_passed {
             true => Ok(()),
             false => self.check(rendered).await.map(drop),
@@ -365,17 +365,17 @@ impl Inspector {
     ///
     /// A configuration is known to be valid if it differs from the running one only in servers with IP addresses and
     /// with forms that HAProxy has already accepted. Only a validation shows whether a host name resolves.
-    pub fn known_warnings(&self, rendered: &Rendered) -> Option<Vec<Finding>> {
-        let current = self.alive()?;
+    pub fn cached_warnings(&self, rendered: &RenderedConfig) -> Option<Vec<Diagnostic>> {
+        let current = self.live_process()?;
         let has_addresses = || rendered.servers().all(|server| server.address.is_some());
-        let is_accepted = is_sure_to_pass(&current, rendered) && has_addresses();
-        let validation = self.shared.passed.lock();
+        let is_accepted = is_known_valid(&current, rendered) && has_addresses();
+        let validation = self.shared.last_validation.lock();
         let warnings = validation.as_ref().map(|validation| validation.warnings.clone());
         warnings.filter(|_| is_accepted)
     }
 
-    pub(super) fn refused(&self) -> &Refused {
-        &self.shared.refused
+    pub(super) fn rejected_files(&self) -> &RejectedFiles {
+        &self.shared.rejected_files
     }
 
     /// Returns the sandbox for template expansion and validation.
@@ -386,35 +386,35 @@ impl Inspector {
     /// Returns the lines that precede `rendered` in the file of a process whose runtime socket is `socket`.
     pub(super) fn prelude(
         &self,
-        rendered: &Rendered,
+        rendered: &RenderedConfig,
         socket: &Path,
-    ) -> Result<Prelude, UnspeakablePath> {
+    ) -> Result<Prelude, UnquotablePathError> {
         let files = &self.shared.files;
-        let prelude = Prelude::new(socket, &files.maps_dir(rendered), &files.state())?;
-        Ok(self.suited(prelude, rendered.frame()))
+        let prelude = Prelude::new(socket, &files.maps_dir(rendered), &files.server_state_path())?;
+        Ok(self.adapt_prelude(prelude, rendered.body_without_servers()))
     }
 
     /// Adds to `prelude` the settings that depend on `body`, the machine and the HAProxy version.
-    pub(super) fn suited(&self, prelude: Prelude, body: &str) -> Prelude {
-        let prelude = match self.shared.means.becomes(body) {
-            Becomes::Account { account, has_group } => {
-                prelude.becoming(&account.name, (!has_group).then_some(account.gid))
+    pub(super) fn adapt_prelude(&self, prelude: Prelude, body: &str) -> Prelude {
+        let prelude = match self.shared.privilege_drop.run_as(body) {
+            RunAs::Account { account, has_group } => {
+                prelude.with_user(&account.name, (!has_group).then_some(account.gid))
             }
-            Becomes::AsItIs | Becomes::Root(_) => prelude,
+            RunAs::Unchanged | RunAs::Root(_) => prelude,
         };
         match self.binary() {
-            Some(binary) => prelude.reading(body, binary.version),
+            Some(binary) => prelude.for_body(body, binary.version),
             None => prelude,
         }
     }
 
     /// Returns the user of the active process, or `None` if HAProxy is not running.
     pub fn process_user(&self) -> Option<ProcessUser> {
-        let process = self.alive()?.process;
+        let process = self.live_process()?.process;
         let text = self.shared.files.read_config().ok().flatten();
         let text = text.unwrap_or_default();
-        let body = Prelude::part(&text).map_or(text.as_str(), |(_, body)| body);
-        self.shared.means.user_of(process, body)
+        let body = Prelude::split_file(&text).map_or(text.as_str(), |(_, body)| body);
+        self.shared.privilege_drop.user_of(process, body)
     }
 
     /// Validates `pem`, a certificate that is not stored yet, with HAProxy.
@@ -422,7 +422,7 @@ impl Inspector {
     /// # Errors
     /// Returns HAProxy's errors, or an error if HAProxy could not be run.
     pub async fn check_certificate(&self, pem: &Confidential) -> Result<(), CheckError> {
-        let written = self.shared.certificates.lay_out(pem);
+        let written = self.shared.certificates.write_candidate(pem);
         let file = written.map_err(|source| ToolError::Write {
             dir: self.shared.files.dir().to_owned(),
             source,
@@ -444,9 +444,9 @@ impl Inspector {
         checked.map_err(|error| match error {
             CheckError::Invalid(diagnostics) => {
                 let diagnostics = diagnostics.0.into_iter().map(|diagnostic| {
-                    Finding::new("", diagnostic.message.replace(&path, "the certificate"))
+                    Diagnostic::new("", diagnostic.message.replace(&path, "the certificate"))
                 });
-                CheckError::Invalid(Findings(diagnostics.collect()))
+                CheckError::Invalid(Diagnostics(diagnostics.collect()))
             }
             error @ CheckError::Tool(_) => error,
         })
@@ -456,14 +456,14 @@ impl Inspector {
     ///
     /// # Errors
     /// Fails if HAProxy is running but does not respond.
-    pub async fn plan(&self, rendered: &Rendered) -> Result<Plan, PlanError> {
+    pub async fn plan(&self, rendered: &RenderedConfig) -> Result<Plan, PlanError> {
         let current = self.current.borrow().clone();
-        let is_replaced = |current: &Current| {
-            !current.process.is_alive() && self.serves_otherwise(current).is_some()
+        let is_replaced = |current: &ActiveProcess| {
+            !current.process.is_alive() && self.external_replacement(current).is_some()
         };
         if current.as_ref().is_some_and(is_replaced) {
             let reason = "HAProxy has loaded a configuration file that was changed outside hafleet";
-            return Ok(Plan::whole(Change::Reload, reason));
+            return Ok(Plan::without_steps(ApplyMethod::Reload, reason));
         }
         let Some(current) = current.filter(|current| current.process.is_alive()) else {
             return Ok(plan::plan(None, rendered));
@@ -471,44 +471,44 @@ impl Inspector {
         let Some(binary) = &self.shared.binary else {
             return Ok(plan::plan(None, rendered));
         };
-        if !current.left_out.is_empty() && !self.still_lacks(&current) {
+        if !current.omitted.is_empty() && !self.omissions_persist(&current) {
             let reason = format!(
                 "HAProxy was started without {}",
-                current.left_out.join("; ")
+                current.omitted.join("; ")
             );
-            return Ok(Plan::whole(Change::Reload, reason));
+            return Ok(Plan::without_steps(ApplyMethod::Reload, reason));
         }
-        let may_avoid_reload = current.known.as_ref().is_some_and(|applied| {
-            applied.digest == rendered.digest() || plan::difference(applied, rendered).is_none()
+        let may_avoid_reload = current.applied.as_ref().is_some_and(|applied| {
+            applied.digest == rendered.digest() || plan::static_difference(applied, rendered).is_none()
         });
         let running = if may_avoid_reload {
             let files = &self.shared.files;
-            let certificates = running::certificates_to_ask(rendered, current.known.as_deref());
-            match running::read(&current, rendered, files, &certificates).await {
-                Ok(running) => Running {
-                    given: self.given_to(current.process),
+            let certificates = runtime_state::certificates_to_query(rendered, current.applied.as_deref());
+            match runtime_state::query(&current, rendered, files, &certificates).await {
+                Ok(running) => RuntimeState {
+                    attached_files: self.attached_files_of(current.process),
                     ..running
                 },
                 Err(RuntimeError::Unreachable { .. }) => {
                     let reason = "HAProxy's runtime socket is unreachable";
-                    return Ok(Plan::whole(Change::Reload, reason));
+                    return Ok(Plan::without_steps(ApplyMethod::Reload, reason));
                 }
                 Err(error) => return Err(error.into()),
             }
         } else {
-            Running::unasked(binary.version, current.known)
+            RuntimeState::unqueried(binary.version, current.applied)
         };
         let plan = plan::plan(Some(&running), rendered);
-        if plan.change >= Change::Reload {
+        if plan.change >= ApplyMethod::Reload {
             return Ok(plan);
         }
         let applied = running.applied;
-        let applied = applied.unwrap_or_else(|| Arc::new(Known::of(rendered)));
-        Ok(match self.newer_files(&applied, rendered).await {
-            ChangedFiles::Nothing => plan,
-            ChangedFiles::Lists(steps) => plan.and(steps, "list files changed on this node"),
-            ChangedFiles::Usable(reason) => Plan::whole(Change::Reload, reason),
-            ChangedFiles::Refused(reason) => Plan {
+        let applied = applied.unwrap_or_else(|| Arc::new(AppliedConfig::new(rendered)));
+        Ok(match self.check_external_files(&applied, rendered).await {
+            ChangedFiles::Unchanged => plan,
+            ChangedFiles::Lists(steps) => plan.with_steps(steps, "list files changed on this node"),
+            ChangedFiles::NeedsReload(reason) => Plan::without_steps(ApplyMethod::Reload, reason),
+            ChangedFiles::Rejected(reason) => Plan {
                 reason: format!("{}; {reason}", plan.reason),
                 ..plan
             },
@@ -516,7 +516,7 @@ impl Inspector {
     }
 
     /// Returns a receiver that tracks the active process.
-    pub(super) fn serving(&self) -> watch::Receiver<Option<Current>> {
+    pub(super) fn watch_active(&self) -> watch::Receiver<Option<ActiveProcess>> {
         self.current.clone()
     }
 
@@ -525,24 +525,24 @@ impl Inspector {
     }
 
     /// Returns the attached files of the configuration that this agent last applied to `process`.
-    fn given_to(&self, process: ProcessId) -> Vec<GivenFile> {
-        let applied = self.shared.applied.lock();
+    fn attached_files_of(&self, process: ProcessId) -> Vec<RenderedSpecFile> {
+        let applied = self.shared.last_applied.lock();
         let applied = applied.as_ref().filter(|(applied_to, _)| *applied_to == process);
-        applied.map_or_else(Vec::new, |(_, rendered)| rendered.given().to_vec())
+        applied.map_or_else(Vec::new, |(_, rendered)| rendered.spec_files().to_vec())
     }
 
     /// Returns the active process if it is alive.
-    pub(super) fn alive(&self) -> Option<Current> {
+    pub(super) fn live_process(&self) -> Option<ActiveProcess> {
         let current = self.current.borrow().clone();
         current.filter(|current| current.process.is_alive())
     }
 }
 
 /// Detects whether the kernel supports IPv6 by attempting the same bind as a wildcard listener.
-fn families() -> Families {
+fn detect_address_families() -> AddressFamilies {
     match TcpListener::bind((Ipv6Addr::UNSPECIFIED, 0)) {
-        Ok(_) => Families::Both,
-        Err(_) => Families::Ipv4,
+        Ok(_) => AddressFamilies::Both,
+        Err(_) => AddressFamilies::Ipv4,
     }
 }
 
@@ -554,7 +554,7 @@ const CLOSE_SPREAD_TIME: Version = Version::new(2, 6, 0);
 /// During an upgrade, nodes with different versions share one spec. Only settings that merely smooth operation are
 /// dropped; HAProxy rejects any other unsupported setting. This is a separate step so that rendering stays faithful to
 /// the spec.
-fn fit(spec: &mut Spec, version: Version) {
+fn drop_unsupported_settings(spec: &mut Spec, version: Version) {
     if version < CLOSE_SPREAD_TIME {
         spec.global.close_spread_time = None;
     }
@@ -572,7 +572,7 @@ mod tests {
         let spec = spec.unwrap().spec;
         let is_kept = |version: &str| {
             let mut spec = spec.clone();
-            fit(&mut spec, version.parse().unwrap());
+            drop_unsupported_settings(&mut spec, version.parse().unwrap());
             spec.global.close_spread_time.is_some()
         };
         assert!(!is_kept("2.4.22") && !is_kept("2.5.14"));

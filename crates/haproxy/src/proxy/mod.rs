@@ -7,84 +7,84 @@
 mod adopt;
 mod apply;
 mod blocker;
-mod by_hand;
+mod manual_states;
 mod certificates;
 mod changed_files;
-mod ends;
+mod exits;
 mod error;
-mod figures;
+mod traffic;
 mod inspector;
-mod logged;
-mod named;
-mod newcomers;
-mod old;
+mod log_stream;
+mod config_paths;
+mod pending_servers;
+mod old_processes;
 mod old_stats;
 mod pending_removals;
 mod prepare;
 mod replace;
 mod restore;
-mod running;
+mod runtime_state;
 mod runtime_apply;
 mod server_state;
 mod service;
 mod settings;
-mod spelled_out;
-mod taken;
+mod resolve_step;
+mod availability;
 mod verify;
 
 use std::time::{Duration, Instant};
 
 use hafleet_kit::Stopwatch;
-use hafleet_model::report::{DataPlane, DataPlaneHealth, NodeContext, Standstill};
-use hafleet_model::spec::Finding;
+use hafleet_model::report::{DataPlane, DataPlaneHealth, NodeContext, StallReason};
+use hafleet_model::spec::Diagnostic;
 use hafleet_model::{Revision, Spec, with_causes};
 use rustix::process::Signal;
 use tokio::net::TcpStream;
 use tokio::sync::watch;
 
-use crate::binary::{Binary, Installed, Version};
+use crate::binary::{Binary, InstalledVersion, Version};
 use crate::certificates::Certificates;
 use crate::check::CheckError;
 use crate::files::{self, FileError};
 use crate::handover;
-use crate::process::{ProcessId, adopt_daemons, all, far_end, holds, started_with};
-use crate::render::{RenderError, Rendered};
-use crate::serving::{is_haproxy, is_master};
+use crate::process::{ProcessId, adopt_daemons, all, peer_socket, holds_socket, agent_start_paths};
+use crate::render::{RenderError, RenderedConfig};
+use crate::instances::{is_haproxy, is_master};
 
 pub use crate::handover::{FirewallChoice, HandoverChoice};
-pub use apply::Applied;
-pub use blocker::{BlockError, Blocker, Refused};
-pub use by_hand::ByHand;
+pub use apply::ApplyOutcome;
+pub use blocker::{BlockError, Blocker, BlockCounts};
+pub use manual_states::ManualStates;
 pub use error::{ApplyError, OpenError, PlanError};
-pub use figures::NodeFigures;
-pub use inspector::{Inspector, ProcessWords};
-pub use logged::Logged;
-pub use old::OldProcess;
-pub use restore::Restart;
+pub use traffic::NodeTraffic;
+pub use inspector::{Inspector, RawStats};
+pub use log_stream::LogEvent;
+pub use old_processes::OldProcess;
+pub use restore::RestoreOutcome;
 pub use settings::Settings;
 pub use verify::VerifyError;
 
-use adopt::Current;
-use ends::Ends;
-use newcomers::Newcomers;
-use old::OldProcesses;
+use adopt::ActiveProcess;
+use exits::ExitHistory;
+use pending_servers::PendingServers;
+use old_processes::OldProcesses;
 use pending_removals::PendingRemovals;
-use restore::Restarts;
+use restore::RestartBackoff;
 
 /// How long to wait for a previous agent to release the directory lock.
-const HOLD_DEADLINE: Duration = Duration::from_secs(3);
-const HOLD_PAUSE: Duration = Duration::from_millis(20);
+const LOCK_TIMEOUT: Duration = Duration::from_secs(3);
+const LOCK_RETRY_INTERVAL: Duration = Duration::from_millis(20);
 
 /// The version in which `haproxy -D` returns before the configuration is active.
-const EARLY: Version = Version::new(3, 1, 0);
+const VERSION_WITH_EARLY_DETACH: Version = Version::new(3, 1, 0);
 
 /// How long [`Proxy::observe`] caches the result of a host scan.
-const LOOK_AROUND: Duration = Duration::from_secs(10);
+const HOST_SCAN_TTL: Duration = Duration::from_secs(10);
 
 /// The cached result of [`Proxy::scan_host`].
 #[derive(Debug)]
-struct LookedAround {
-    at: Instant,
+struct HostScan {
+    scanned_at: Instant,
     process: Option<ProcessId>,
     handover: String,
 }
@@ -94,32 +94,32 @@ struct LookedAround {
 pub struct Proxy {
     inspector: Inspector,
     binary: Binary,
-    current: watch::Sender<Option<Current>>,
+    current: watch::Sender<Option<ActiveProcess>>,
     old: OldProcesses,
     generation: u64,
     was_applied: bool,
     pending_removals: PendingRemovals,
     /// New servers that have not passed a health check yet.
-    newcomers: Newcomers,
+    pending_servers: PendingServers,
     /// Whether the process is known to match the applied configuration. After a reload, this requires a full
     /// comparison.
-    is_as_applied: bool,
+    is_in_sync: bool,
     drift: Vec<String>,
     /// Whether manual server states have been imported since the agent started ([`Proxy::sync_manual_states`]).
     has_taken_over: bool,
     /// Whether the previous agent died during an apply.
-    was_cut_short: bool,
+    was_interrupted: bool,
     /// Whether the last apply may have failed or been cancelled, so that cleanup is due.
-    is_unfinished: bool,
-    restarts: Restarts,
-    ends: Ends,
-    installed: Installed,
-    looked_around: Option<LookedAround>,
+    needs_recovery: bool,
+    restarts: RestartBackoff,
+    exits: ExitHistory,
+    installed: InstalledVersion,
+    host_scan: Option<HostScan>,
     /// Times the steps of the current apply. The step names are released metric labels.
     stopwatch: Stopwatch,
     /// The lock on the data directory from which the adopted HAProxy was started. It keeps other agents from managing
     /// that process.
-    _former: Option<std::fs::File>,
+    _previous_dir_lock: Option<std::fs::File>,
 }
 
 impl Proxy {
@@ -131,31 +131,31 @@ impl Proxy {
     pub async fn open(settings: Settings) -> Result<Self, OpenError> {
         settings.validate()?;
         let binary = Binary::find(settings.binary.as_deref()).await?;
-        if binary.version == EARLY {
+        if binary.version == VERSION_WITH_EARLY_DETACH {
             let version = binary.version;
             tracing::warn!(%version, "this HAProxy version reports success before it has started, so failed starts are \
                  detected late; use 3.1.1 or newer");
         }
-        let config = settings.config_file.as_deref().map(prepare::whole);
-        let files = take_hold(&settings).await?.with_config(config.as_deref());
+        let config = settings.config_file.as_deref().map(prepare::canonicalize_parent);
+        let files = lock_directories(&settings).await?.with_config(config.as_deref());
         let chain = handover::chain_name(&settings.node.id);
-        prepare::sweep_firewall(&files, &chain).await;
+        prepare::clean_up_firewall(&files, &chain).await;
         let adopted = match settings.process.is_service() {
             true => adopt::adopt_service(&files)?,
             false => {
                 adopt_daemons();
-                prepare::spare_strays(&files, settings.handover);
+                prepare::enable_migration_for_strays(&files, settings.handover);
                 adopt::adopt(&files).await?
             }
         };
         let default_dir = files.dir().join("certificates");
-        let secrets_dir = settings.secrets_dir.as_deref().map(prepare::whole);
+        let secrets_dir = settings.secrets_dir.as_deref().map(prepare::canonicalize_parent);
         let certificates = match secrets_dir {
-            Some(dir) => Certificates::open_instead_of(default_dir, &dir.join("certificates"))?,
+            Some(dir) => Certificates::open_replacing(default_dir, &dir.join("certificates"))?,
             None => Certificates::open(&default_dir)?,
         };
         let (current, current_rx) = watch::channel(adopted.current);
-        let manual_states = ByHand::noted(adopted.by_hand);
+        let manual_states = ManualStates::new(adopted.manual_states);
         let inspector = Inspector::new(
             settings,
             Some(binary.clone()),
@@ -172,20 +172,20 @@ impl Proxy {
             generation: adopted.generation,
             was_applied: adopted.was_applied,
             pending_removals: PendingRemovals::default(),
-            newcomers: Newcomers::default(),
-            is_as_applied: false,
+            pending_servers: PendingServers::default(),
+            is_in_sync: false,
             drift: Vec::new(),
             has_taken_over: false,
-            was_cut_short: adopted.was_cut_short,
-            is_unfinished: true,
-            restarts: Restarts::default(),
-            ends: Ends::default(),
-            installed: Installed::default(),
+            was_interrupted: adopted.was_interrupted,
+            needs_recovery: true,
+            restarts: RestartBackoff::default(),
+            exits: ExitHistory::default(),
+            installed: InstalledVersion::default(),
             stopwatch: Stopwatch::default(),
-            looked_around: None,
-            _former: adopted.former,
+            host_scan: None,
+            _previous_dir_lock: adopted.previous_dir_lock,
         };
-        proxy.find_again().await;
+        proxy.refresh_service_process().await;
         Ok(proxy)
     }
 
@@ -206,7 +206,7 @@ impl Proxy {
     ///
     /// # Errors
     /// See [`Inspector::render`].
-    pub fn render(&self, spec: &Spec) -> Result<Rendered, RenderError> {
+    pub fn render(&self, spec: &Spec) -> Result<RenderedConfig, RenderError> {
         self.inspector.render(spec.clone())
     }
 
@@ -214,7 +214,7 @@ impl Proxy {
     ///
     /// # Errors
     /// See [`Inspector::check`].
-    pub async fn check(&self, rendered: &Rendered) -> Result<Vec<Finding>, CheckError> {
+    pub async fn check(&self, rendered: &RenderedConfig) -> Result<Vec<Diagnostic>, CheckError> {
         self.inspector.check(rendered).await
     }
 
@@ -243,13 +243,13 @@ impl Proxy {
     /// This also advances slow starts, admits new servers and terminates overdue old processes. It never restarts
     /// HAProxy.
     pub async fn observe(&mut self) -> DataPlane {
-        self.inspector.old_stats().look().await;
-        self.old.look_after();
-        self.note_end();
-        self.find_again().await;
-        self.warm().await;
-        self.admit_newcomers().await;
-        let handover = self.look_around().await;
+        self.inspector.old_stats().release_drained().await;
+        self.old.reap();
+        self.record_exit();
+        self.refresh_service_process().await;
+        self.advance_slow_starts().await;
+        self.admit_pending_servers().await;
+        let handover = self.scan_host().await;
         let current = self.current.borrow().clone();
         let mut report = DataPlane {
             health: if self.was_applied {
@@ -261,25 +261,25 @@ impl Proxy {
             version: Some(self.binary().version.to_string()),
             old_processes: self.old.count(),
             handover,
-            ends: self.ends.repeated(),
+            ends: self.exits.crash_loop(),
             ..DataPlane::default()
         };
         let Some(current) = current else {
             return report;
         };
         if !current.process.is_alive() {
-            if self.inspector.serves_otherwise(&current).is_some() {
+            if self.inspector.external_replacement(&current).is_some() {
                 // Clients are being served. The next reconciliation restores hafleet's configuration.
                 report.health = DataPlaneHealth::Up;
             }
             return report;
         }
         report.pid = Some(current.process.pid);
-        let served = verify::serves(current.process, &current.socket, &current.sockets);
+        let served = verify::check_serving(current.process, &current.socket, &current.sockets);
         match served.await {
             Ok(info) => {
                 report.health = DataPlaneHealth::Up;
-                if current.process.runs(&self.binary.path) {
+                if current.process.was_started_as(&self.binary.path) {
                     let installed = self.installed.version(&self.binary.path).await;
                     report.installed = installed.filter(|installed| *installed != info.version);
                 }
@@ -289,15 +289,15 @@ impl Proxy {
                 let oldest = versions.filter_map(|version| version.parse().ok()).min();
                 oldest
                     .into_iter()
-                    .for_each(|version| self.inspector.suit(version));
+                    .for_each(|version| self.inspector.set_target_version(version));
             }
             Err(error) => {
                 tracing::warn!(error = %with_causes(&error), "HAProxy is not serving");
                 report.health = DataPlaneHealth::Down;
                 report.standstill = Some(match error {
-                    _ if current.process.is_stopped() => Standstill::Stopped,
-                    VerifyError::Silent { .. } => Standstill::Silent,
-                    _ => Standstill::Other,
+                    _ if current.process.is_stopped() => StallReason::Stopped,
+                    VerifyError::Unresponsive { .. } => StallReason::Silent,
+                    _ => StallReason::Other,
                 });
             }
         }
@@ -305,25 +305,25 @@ impl Proxy {
     }
 
     /// Records the exit of the active process, if it has exited.
-    fn note_end(&mut self) {
+    fn record_exit(&mut self) {
         if let Some(process) = self.process().filter(|process| !process.is_alive()) {
-            self.ends.add(process, process.take_remains());
+            self.exits.record(process, process.reap());
         }
     }
 
     /// Stops stray processes and returns a description of the next reload's handover. Both require a scan of the whole
     /// host, so the scan is repeated only periodically or when the active process changes.
-    async fn look_around(&mut self) -> String {
+    async fn scan_host(&mut self) -> String {
         let process = self.process();
         let is_recent =
-            |last: &&LookedAround| last.process == process && last.at.elapsed() < LOOK_AROUND;
-        if let Some(last) = self.looked_around.as_ref().filter(is_recent) {
+            |last: &&HostScan| last.process == process && last.scanned_at.elapsed() < HOST_SCAN_TTL;
+        if let Some(last) = self.host_scan.as_ref().filter(is_recent) {
             return last.handover.clone();
         }
         self.retire_strays();
         let handover = self.inspector.next_handover().await;
-        self.looked_around = Some(LookedAround {
-            at: Instant::now(),
+        self.host_scan = Some(HostScan {
+            scanned_at: Instant::now(),
             process,
             handover: handover.clone(),
         });
@@ -347,29 +347,29 @@ impl Proxy {
             let _ = current.process.signal(Signal::USR1);
             self.retire(current.process, current.generation);
         }
-        self.inspector.old_stats().let_go().await;
-        self.old.end(grace).await;
-        self.sweep_firewall().await;
+        self.inspector.old_stats().release_all().await;
+        self.old.shut_down(grace).await;
+        self.clean_up_firewall().await;
         let files = self.inspector.files();
-        files.sweep(&[]);
-        let _ = files::remove(&files.applied());
+        files.remove_stale_generations(&[]);
+        let _ = files::remove(&files.applied_state_path());
         self.was_applied = false;
     }
 }
 
 /// Locks the directories, retrying briefly because an agent that was just killed may still hold the lock.
-async fn take_hold(settings: &Settings) -> Result<files::Files, FileError> {
-    let deadline = Instant::now() + HOLD_DEADLINE;
-    let keep_symlinks = settings.process.may_be_inside();
+async fn lock_directories(settings: &Settings) -> Result<files::Files, FileError> {
+    let deadline = Instant::now() + LOCK_TIMEOUT;
+    let keep_symlinks = settings.process.allows_container();
     loop {
         let (dir, runtime_dir) = (&settings.config_dir, &settings.runtime_dir);
         let result = match keep_symlinks {
-            true => files::Files::hold(dir, runtime_dir, true),
+            true => files::Files::acquire(dir, runtime_dir, true),
             false => files::Files::open(dir, runtime_dir),
         };
         match result {
             Err(FileError::InUse { .. }) if Instant::now() < deadline => {
-                tokio::time::sleep(HOLD_PAUSE).await;
+                tokio::time::sleep(LOCK_RETRY_INTERVAL).await;
             }
             result => return result,
         }
@@ -384,22 +384,22 @@ impl Inspector {
     /// checked only for UIDs that satisfy `is_privileged`. The call blocks, for several milliseconds if HAProxy has
     /// many connections.
     pub fn local_user(&self, stream: &TcpStream, is_privileged: impl Fn(u32) -> bool) -> Option<u32> {
-        let peer = far_end(stream)?;
+        let peer = peer_socket(stream)?;
         if !is_privileged(peer.user) {
             return Some(peer.user);
         }
         // If an HAProxy cannot be inspected, assume that it may own any socket of its user.
         let may_hold = |process: &ProcessId| {
-            holds(*process, peer).unwrap_or_else(|| process.user() == Some(peer.user) && !is_master(*process))
+            holds_socket(*process, peer).unwrap_or_else(|| process.user() == Some(peer.user) && !is_master(*process))
         };
-        let is_from_haproxy = self.haproxies().iter().any(may_hold);
+        let is_from_haproxy = self.all_haproxy_processes().iter().any(may_hold);
         // HAProxy may have closed the socket just before it was inspected.
-        (!is_from_haproxy && far_end(stream) == Some(peer)).then_some(peer.user)
+        (!is_from_haproxy && peer_socket(stream) == Some(peer)).then_some(peer.user)
     }
 
     /// Returns all HAProxy processes on this machine, including old processes and those of other nodes.
-    fn haproxies(&self) -> Vec<ProcessId> {
-        let is_any_haproxy = |process: &ProcessId| is_haproxy(*process) || started_with(*process).is_some();
+    fn all_haproxy_processes(&self) -> Vec<ProcessId> {
+        let is_any_haproxy = |process: &ProcessId| is_haproxy(*process) || agent_start_paths(*process).is_some();
         let mut processes: Vec<_> = all().filter(is_any_haproxy).collect();
         if self.settings().process.is_service() {
             // The service's binary may have any name.

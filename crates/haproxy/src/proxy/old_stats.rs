@@ -8,47 +8,47 @@ use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
-use hafleet_statistics::{Figures, Statistics};
+use hafleet_statistics::{TrafficTotals, Statistics};
 use tokio::sync::{Mutex, MutexGuard};
 
-use super::ProcessWords;
-use super::adopt::Current;
-use super::figures::{Counted, NodeFigures};
+use super::RawStats;
+use super::adopt::ActiveProcess;
+use super::traffic::{TrafficAccumulator, NodeTraffic};
 use crate::process::ProcessId;
 use crate::runtime::{Command, RuntimeError, RuntimeSocket, Session};
 
 /// The timeout for a query. A reload waits for the first response.
-const ANSWER: Duration = Duration::from_millis(500);
+const QUERY_TIMEOUT: Duration = Duration::from_millis(500);
 
 /// The sessions with old processes. None are opened until a caller requests statistics.
 #[derive(Debug, Default)]
 pub(super) struct OldStats {
-    is_wanted: AtomicBool,
-    are_words_wanted: AtomicBool,
-    turn: Mutex<()>,
-    asked: Mutex<Asked>,
+    is_enabled: AtomicBool,
+    collects_raw_stats: AtomicBool,
+    query_lock: Mutex<()>,
+    state: Mutex<SessionState>,
 }
 
 #[derive(Debug, Default)]
-struct Asked {
+struct SessionState {
     sessions: Vec<(ProcessId, Session)>,
     /// The final statistics of processes that have exited since the last query.
-    last_words: Vec<ProcessWords>,
-    counted: Counted,
+    final_stats: Vec<RawStats>,
+    accumulator: TrafficAccumulator,
 }
 
 impl OldStats {
-    pub(super) fn want_words(&self) {
-        self.are_words_wanted.store(true, Ordering::Relaxed);
-        self.is_wanted.store(true, Ordering::Relaxed);
+    pub(super) fn enable_raw_stats(&self) {
+        self.collects_raw_stats.store(true, Ordering::Relaxed);
+        self.is_enabled.store(true, Ordering::Relaxed);
     }
 
     /// Opens a session with a process that is about to be soft-stopped.
-    pub(super) async fn expect(&self, current: &Current) {
-        if !self.is_wanted.load(Ordering::Relaxed) {
+    pub(super) async fn attach(&self, current: &ActiveProcess) {
+        if !self.is_enabled.load(Ordering::Relaxed) {
             return;
         }
-        let mut state = self.asked.lock().await;
+        let mut state = self.state.lock().await;
         let process = current.process;
         if state.sessions.iter().any(|(attached, _)| *attached == process) {
             return;
@@ -60,52 +60,52 @@ impl OldStats {
     }
 
     /// Records the final statistics of processes without clients, and closes their sessions so that they can exit.
-    pub(super) async fn look(&self) {
-        let collects_raw_stats = self.are_words_wanted.load(Ordering::Relaxed);
-        let mut state = self.asked.lock().await;
+    pub(super) async fn release_drained(&self) {
+        let collects_raw_stats = self.collects_raw_stats.load(Ordering::Relaxed);
+        let mut state = self.state.lock().await;
         for (process, mut session) in std::mem::take(&mut state.sessions) {
-            let Ok(info) = session.ask(&Command::fixed("show info")).await else {
+            let Ok(info) = session.query(&Command::from_static("show info")).await else {
                 continue;
             };
             let is_stopping = info.lines().any(|line| line == "Stopping: 1");
-            let Some(counters) = figures(&mut session).await else {
+            let Some(counters) = query_traffic(&mut session).await else {
                 continue;
             };
             if !is_stopping || counters.connections > 0 {
                 state.sessions.push((process, session));
                 continue;
             }
-            state.counted.end(process, counters);
+            state.accumulator.record_final(process, counters);
             if collects_raw_stats {
-                state.last_words.extend(words(&mut session).await);
+                state.final_stats.extend(query_raw_stats(&mut session).await);
             }
         }
     }
 
     /// Enables collection and returns a guard to hold while querying the active process. It ensures that samples are
     /// recorded in the order in which they were taken.
-    pub(super) async fn turn(&self) -> MutexGuard<'_, ()> {
-        self.is_wanted.store(true, Ordering::Relaxed);
-        self.turn.lock().await
+    pub(super) async fn lock_for_query(&self) -> MutexGuard<'_, ()> {
+        self.is_enabled.store(true, Ordering::Relaxed);
+        self.query_lock.lock().await
     }
 
     /// Sums the `active` process's counters and those of the old processes. Returns `None` if that process is no longer
     /// the one that `alive` returns.
     ///
     /// Holding the state lock prevents a concurrent replacement, so each process is counted once.
-    pub(super) async fn figures(
+    pub(super) async fn total_traffic(
         &self,
-        active: Option<(ProcessId, Result<Figures, RuntimeError>)>,
+        active: Option<(ProcessId, Result<TrafficTotals, RuntimeError>)>,
         alive: impl Fn() -> Option<ProcessId>,
-    ) -> Option<Result<NodeFigures, RuntimeError>> {
-        let mut state = self.asked.lock().await;
+    ) -> Option<Result<NodeTraffic, RuntimeError>> {
+        let mut state = self.state.lock().await;
         let serving = alive();
         if serving != active.as_ref().map(|(process, _)| *process) {
             return None;
         }
         let mut samples = BTreeMap::new();
         for (process, mut session) in std::mem::take(&mut state.sessions) {
-            if let Some(counters) = figures(&mut session).await {
+            if let Some(counters) = query_traffic(&mut session).await {
                 samples.insert(process, counters);
                 state.sessions.push((process, session));
             }
@@ -119,22 +119,22 @@ impl OldStats {
             };
         }
         let old = samples.iter().filter(|(process, _)| Some(**process) != serving);
-        Some(Ok(NodeFigures {
+        Some(Ok(NodeTraffic {
             old: old
                 .map(|(process, counters)| (process.pid, counters.connections))
                 .collect(),
-            all: state.counted.sum(samples),
-            serves: serving.is_some(),
+            total: state.accumulator.sum(samples),
+            is_serving: serving.is_some(),
         }))
     }
 
     /// Returns the statistics of all old processes, including the final statistics of those that have exited.
-    pub(super) async fn words(&self) -> Vec<ProcessWords> {
-        let mut state = self.asked.lock().await;
-        let mut results = std::mem::take(&mut state.last_words);
+    pub(super) async fn raw_stats(&self) -> Vec<RawStats> {
+        let mut state = self.state.lock().await;
+        let mut results = std::mem::take(&mut state.final_stats);
         for (process, mut session) in std::mem::take(&mut state.sessions) {
             // Drop a session after a failure, because its replies may be out of step.
-            if let Some(stats) = words(&mut session).await {
+            if let Some(stats) = query_raw_stats(&mut session).await {
                 results.push(stats);
                 state.sessions.push((process, session));
             }
@@ -143,32 +143,32 @@ impl OldStats {
     }
 
     /// Closes all sessions so that the processes can exit.
-    pub(super) async fn let_go(&self) {
-        self.asked.lock().await.sessions.clear();
+    pub(super) async fn release_all(&self) {
+        self.state.lock().await.sessions.clear();
     }
 }
 
-async fn open(current: &Current) -> Result<Session, RuntimeError> {
-    let socket = RuntimeSocket::new(&current.socket).with_deadline(ANSWER);
+async fn open(current: &ActiveProcess) -> Result<Session, RuntimeError> {
+    let socket = RuntimeSocket::new(&current.socket).with_timeout(QUERY_TIMEOUT);
     let mut session = socket.session().await?;
     // By default, HAProxy closes a connection that has been idle for 10 s.
-    session.ask(&Command::fixed("set timeout cli 1d")).await?;
+    session.query(&Command::from_static("set timeout cli 1d")).await?;
     Ok(session)
 }
 
 /// Queries a process's traffic counters. Returns `None` if it has exited.
-async fn figures(session: &mut Session) -> Option<Figures> {
-    let page = session.ask(&Command::figures()).await.ok()?;
-    Statistics::parse(&page).ok().as_ref().map(Figures::of)
+async fn query_traffic(session: &mut Session) -> Option<TrafficTotals> {
+    let page = session.query(&Command::show_traffic()).await.ok()?;
+    Statistics::parse(&page).ok().as_ref().map(TrafficTotals::from_statistics)
 }
 
 /// Queries the frontend, backend, server and process statistics. Returns `None` if the process has exited.
-async fn words(session: &mut Session) -> Option<ProcessWords> {
-    Some(ProcessWords {
+async fn query_raw_stats(session: &mut Session) -> Option<RawStats> {
+    Some(RawStats {
         stat: session
-            .ask(&Command::masked("show stat -1", 7))
+            .query(&Command::with_type_mask("show stat -1", 7))
             .await
             .ok()?,
-        info: session.ask(&Command::fixed("show info")).await.ok()?,
+        info: session.query(&Command::from_static("show info")).await.ok()?,
     })
 }

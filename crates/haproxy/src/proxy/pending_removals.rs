@@ -6,18 +6,18 @@ use std::time::Duration;
 
 use tokio::time::Instant;
 
-use crate::plan::Target;
+use crate::plan::ServerRef;
 use crate::runtime::{Command, CommandError, RuntimeError, Session};
 
 /// How long one apply waits for connections to close. Idle pooled connections close within milliseconds, and later
 /// applies retry for the others.
-const WAIT: Duration = Duration::from_millis(500);
+const REMOVAL_WAIT: Duration = Duration::from_millis(500);
 
 /// The servers and backends that await deletion.
 #[derive(Debug, Default)]
 pub(super) struct PendingRemovals {
     /// The time at which the removal of each server started.
-    since: BTreeMap<Target, Instant>,
+    since: BTreeMap<ServerRef, Instant>,
     /// The backends that still have servers or requests.
     pub(super) backends: BTreeSet<String>,
 }
@@ -31,8 +31,8 @@ impl PendingRemovals {
     pub(super) async fn remove(
         &mut self,
         session: &mut Session,
-        targets: Vec<Target>,
-        drain_timeout: impl Fn(&Target) -> Duration,
+        targets: Vec<ServerRef>,
+        drain_timeout: impl Fn(&ServerRef) -> Duration,
     ) -> Result<(), RuntimeError> {
         let started_at = Instant::now();
         self.since.retain(|target, _| targets.contains(target));
@@ -44,7 +44,7 @@ impl PendingRemovals {
                 if since.elapsed() > drain_timeout(&target) {
                     tracing::warn!(%target, "closing the remaining connections of a removed server");
                     let shutdown = ["shutdown", "sessions", "server", &target.to_string()];
-                    session.tell(&command(&shutdown)?).await?;
+                    session.execute(&command(&shutdown)?).await?;
                 }
                 if delete(session, &target).await? {
                     self.since.remove(&target);
@@ -52,7 +52,7 @@ impl PendingRemovals {
                     busy.push(target);
                 }
             }
-            if busy.is_empty() || started_at.elapsed() > WAIT {
+            if busy.is_empty() || started_at.elapsed() > REMOVAL_WAIT {
                 return Ok(());
             }
             remaining = busy;
@@ -64,24 +64,24 @@ impl PendingRemovals {
         self.since.is_empty() && self.backends.is_empty()
     }
 
-    pub(super) fn has(&self, target: &Target) -> bool {
+    pub(super) fn contains(&self, target: &ServerRef) -> bool {
         self.since.contains_key(target)
     }
 }
 
 /// Deletes a server. Returns `false` if it still has active or idle connections.
-async fn delete(session: &mut Session, target: &Target) -> Result<bool, RuntimeError> {
+async fn delete(session: &mut Session, target: &ServerRef) -> Result<bool, RuntimeError> {
     let delete = command(&["del", "server", &target.to_string()])?;
-    match session.tell(&delete).await {
+    match session.execute(&delete).await {
         Ok(()) => Ok(true),
-        Err(RuntimeError::Refused { words: message, .. }) if message.contains("connections") => Ok(false),
+        Err(RuntimeError::Rejected { message, .. }) if message.contains("connections") => Ok(false),
         Err(error) => Err(error),
     }
 }
 
 fn command(args: &[&str]) -> Result<Command, RuntimeError> {
-    Command::new(args).map_err(|error: CommandError| RuntimeError::Refused {
+    Command::new(args).map_err(|error: CommandError| RuntimeError::Rejected {
         command: args[0].to_owned(),
-        words: error.to_string(),
+        message: error.to_string(),
     })
 }

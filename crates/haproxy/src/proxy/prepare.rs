@@ -4,24 +4,24 @@
 use hafleet_model::with_causes;
 use std::path::Path;
 
-use super::adopt::Current;
+use super::adopt::ActiveProcess;
 use super::{Inspector, Proxy};
 use crate::files::{self, Files};
 use crate::handover::{
-    self, Choice, Firewall, FirewallChoice, FirewallError, HandoverChoice, HandoverError, Manner,
-    Situation, Strategy, Window,
+    self, SelectedHandover, Firewall, FirewallChoice, FirewallError, HandoverChoice, HandoverError, SynAction,
+    HandoverObstacles, Strategy, Window,
 };
-use crate::process::{find_ours, listening};
+use crate::process::{find_managed, listening};
 use crate::runtime::RuntimeSocket;
 
 /// A handover that is ready to start.
 #[derive(Debug)]
-pub(super) struct Prepared {
-    pub(super) choice: Choice,
+pub(super) struct PreparedHandover {
+    pub(super) choice: SelectedHandover,
     pub(super) window: Option<Window>,
 }
 
-impl Prepared {
+impl PreparedHandover {
     /// Stops holding or dropping new connections.
     pub(super) async fn close_window(&mut self) -> Result<(), FirewallError> {
         match &mut self.window {
@@ -34,17 +34,17 @@ impl Prepared {
 impl Inspector {
     /// Determines the obstacle, if any, to each strategy for a reload to the configuration `next`. Without `next`, it
     /// assumes a reload to the running configuration.
-    pub(super) async fn situation(&self, next: Option<&str>) -> Situation {
+    pub(super) async fn handover_obstacles(&self, next: Option<&str>) -> HandoverObstacles {
         let settings = self.settings();
         let firewall = handover::firewall_obstacle(settings.firewall);
         let running = self.files().read_config().ok().flatten();
         let texts = running.as_deref().into_iter().chain(next);
-        let situation = Situation {
-            passing: self.passing_obstacle().await,
-            sharing: texts.filter_map(sharing_obstacle).next(),
-            migrating: handover::migration_obstacle(),
-            holding: firewall.clone(),
-            dropping: firewall,
+        let situation = HandoverObstacles {
+            pass_fds: self.passing_obstacle().await,
+            reuse_port: texts.filter_map(sharing_obstacle).next(),
+            migrate: handover::migration_obstacle(),
+            hold_syn: firewall.clone(),
+            drop_syn: firewall,
         };
         if !settings.process.is_service() {
             return situation;
@@ -53,17 +53,17 @@ impl Inspector {
             (settings.handover == HandoverChoice::Auto)
                 .then(|| "the service performs its own handover".to_owned())
         };
-        Situation {
-            passing: Some("HAProxy is started by the service, not by the agent".to_owned()),
-            sharing: None,
-            holding: service_obstacle().or(situation.holding),
-            dropping: service_obstacle().or(situation.dropping),
+        HandoverObstacles {
+            pass_fds: Some("HAProxy is started by the service, not by the agent".to_owned()),
+            reuse_port: None,
+            hold_syn: service_obstacle().or(situation.hold_syn),
+            drop_syn: service_obstacle().or(situation.drop_syn),
             ..situation
         }
     }
 
     async fn passing_obstacle(&self) -> Option<String> {
-        let Some(current) = self.alive() else {
+        let Some(current) = self.live_process() else {
             return Some("HAProxy is not running".to_owned());
         };
         let response = RuntimeSocket::new(&current.socket).info().await;
@@ -72,10 +72,10 @@ impl Inspector {
 
     /// Describes how the next reload would hand over, for the node's status.
     pub(super) async fn next_handover(&self) -> String {
-        if self.alive().is_none() {
+        if self.live_process().is_none() {
             return "not needed: HAProxy is not running".to_owned();
         }
-        let situation = self.situation(None).await;
+        let situation = self.handover_obstacles(None).await;
         match handover::choose(self.settings().handover, &situation) {
             Ok(choice) => choice.to_string(),
             Err(error) => with_causes(&error),
@@ -90,17 +90,17 @@ impl Proxy {
     /// `passing_failure` is the reason why an earlier attempt to pass the sockets failed.
     pub(super) async fn prepare_handover(
         &self,
-        old: &Current,
+        old: &ActiveProcess,
         next: &str,
         passing_failure: Option<String>,
-    ) -> Result<Prepared, HandoverError> {
+    ) -> Result<PreparedHandover, HandoverError> {
         let requested = self.inspector.settings().handover;
-        let mut situation = self.inspector.situation(Some(next)).await;
-        situation.passing = passing_failure.or(situation.passing);
+        let mut situation = self.inspector.handover_obstacles(Some(next)).await;
+        situation.pass_fds = passing_failure.or(situation.pass_fds);
         loop {
             let choice = handover::choose(requested, &situation)?;
             match self.prepare(&choice, old).await {
-                Ok(window) => return Ok(Prepared { choice, window }),
+                Ok(window) => return Ok(PreparedHandover { choice, window }),
                 Err(error) if requested == HandoverChoice::Auto => {
                     let reason = with_causes(&error);
                     tracing::warn!(strategy = %choice.strategy, reason, "failed to prepare a handover strategy");
@@ -118,26 +118,26 @@ impl Proxy {
 
     async fn prepare(
         &self,
-        choice: &Choice,
-        old: &Current,
+        choice: &SelectedHandover,
+        old: &ActiveProcess,
     ) -> Result<Option<Window>, HandoverError> {
         if choice.migrates {
             handover::enable_migration().map_err(HandoverError::Migrate)?;
         }
-        match choice.strategy.manner() {
+        match choice.strategy.syn_action() {
             Some(manner) => Ok(Some(self.prepare_window(manner, old).await?)),
             None => Ok(None),
         }
     }
 
-    async fn prepare_window(&self, manner: Manner, old: &Current) -> Result<Window, HandoverError> {
+    async fn prepare_window(&self, manner: SynAction, old: &ActiveProcess) -> Result<Window, HandoverError> {
         let chain = handover::chain_name(&self.node().id);
         let sockets = listening(old.process).unwrap_or_default();
         let sockets: Vec<_> = sockets.iter().map(|socket| socket.address).collect();
         let mut first_error = None;
         for kind in self.inspector.settings().firewall.candidates() {
-            if let Err(error) = mark(self.inspector.files(), *kind) {
-                return Err(HandoverError::Mark(error));
+            if let Err(error) = mark_firewall(self.inspector.files(), *kind) {
+                return Err(HandoverError::MarkerFile(error));
             }
             match Window::prepare(manner, *kind, &chain, &sockets).await {
                 Ok(window) => return Ok(window),
@@ -157,15 +157,15 @@ impl Proxy {
     }
 
     /// Removes the firewall rules left by handovers.
-    pub(super) async fn sweep_firewall(&self) {
+    pub(super) async fn clean_up_firewall(&self) {
         let chain = handover::chain_name(&self.node().id);
-        sweep_firewall(self.inspector.files(), &chain).await;
+        clean_up_firewall(self.inspector.files(), &chain).await;
     }
 }
 
 /// Records in the marker file that the firewall `kind` may contain handover rules.
-fn mark(files: &Files, kind: FirewallChoice) -> Result<(), files::FileError> {
-    let path = files.firewall_mark();
+fn mark_firewall(files: &Files, kind: FirewallChoice) -> Result<(), files::FileError> {
+    let path = files.firewall_marker();
     let marked = files::read(&path)?.unwrap_or_default();
     if marked.lines().any(|line| line == kind.as_str()) {
         return Ok(());
@@ -175,8 +175,8 @@ fn mark(files: &Files, kind: FirewallChoice) -> Result<(), files::FileError> {
 
 /// Removes the rules from every firewall that the marker file lists. The marker is kept while rules remain, for example
 /// because another program holds the firewall's lock. Such rules are inactive, and the next call retries.
-pub(super) async fn sweep_firewall(files: &Files, chain: &str) {
-    let path = files.firewall_mark();
+pub(super) async fn clean_up_firewall(files: &Files, chain: &str) {
+    let path = files.firewall_marker();
     let Ok(Some(marked)) = files::read(&path) else {
         return;
     };
@@ -205,9 +205,9 @@ pub(super) async fn sweep_firewall(files: &Files, chain: &str) {
 
 /// Enables socket migration if an agent died during a handover. One of the two processes is about to be stopped without
 /// a handover, and migration moves its queued connections to the other.
-pub(super) fn spare_strays(files: &Files, requested: HandoverChoice) {
+pub(super) fn enable_migration_for_strays(files: &Files, requested: HandoverChoice) {
     let may_migrate = matches!(requested, HandoverChoice::Auto | HandoverChoice::Migrate);
-    if may_migrate && find_ours(files).len() > 1 {
+    if may_migrate && find_managed(files).len() > 1 {
         let _ = handover::enable_migration();
     }
 }
@@ -221,7 +221,7 @@ pub(super) fn sharing_obstacle(text: &str) -> Option<String> {
 }
 
 /// Canonicalizes the directory part of `path`. Processes are identified by the full path of their configuration.
-pub(super) fn whole(path: &Path) -> std::path::PathBuf {
+pub(super) fn canonicalize_parent(path: &Path) -> std::path::PathBuf {
     let dir = path.parent().and_then(|dir| dir.canonicalize().ok());
     match (dir, path.file_name()) {
         (Some(dir), Some(name)) => dir.join(name),

@@ -10,66 +10,66 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use hafleet_model::Revision;
-use hafleet_model::spec::Findings;
+use hafleet_model::spec::Diagnostics;
 use rustix::process::Signal;
 
-use super::adopt::Current;
-use super::prepare::{Prepared, sharing_obstacle};
-use super::taken::add_binds;
+use super::adopt::ActiveProcess;
+use super::prepare::{PreparedHandover, sharing_obstacle};
+use super::availability::add_binds;
 use super::{ApplyError, Blocker, Proxy, VerifyError, verify};
 use crate::binary::Binary;
-use crate::handover::{self, ARMED, FirewallError, HandoverChoice, HandoverError, Strategy};
-use crate::partial::Obstacles;
-use crate::plan::Known;
-use crate::process::{Attempt, ProcessId, StartError, attempt};
-use crate::render::{Listener, Rendered};
-use crate::warming::Warming;
+use crate::handover::{self, ARM_TTL, FirewallError, HandoverChoice, HandoverError, Strategy};
+use crate::partial::UnavailableBinds;
+use crate::plan::AppliedConfig;
+use crate::process::{StartOptions, ProcessId, StartError, try_start};
+use crate::render::{Listener, RenderedConfig};
+use crate::slow_start::SlowStarts;
 
 /// How long an old process may take to close its listening sockets. It needs less than 1 ms unless the machine is
 /// overloaded.
-pub(super) const CLOSE_DEADLINE: Duration = Duration::from_secs(5);
+pub(super) const CLOSE_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// How long a failed new process may take to close its sockets before it is killed.
-const GIVE_UP_DEADLINE: Duration = Duration::from_secs(2);
+const ABORT_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// The configuration and identity of the process that is about to start.
 #[derive(Debug)]
-pub(super) struct Next<'a> {
-    pub(super) rendered: &'a Rendered,
+pub(super) struct NextProcess<'a> {
+    pub(super) rendered: &'a RenderedConfig,
     /// The applied configuration to record for the new process.
-    pub(super) known: Arc<Known>,
+    pub(super) applied: Arc<AppliedConfig>,
     pub(super) revision: Revision,
     pub(super) generation: u64,
     pub(super) socket: PathBuf,
     /// The complete configuration file.
     pub(super) text: String,
     /// The binds that are currently unavailable and must be omitted.
-    pub(super) obstacles: Obstacles,
+    pub(super) obstacles: UnavailableBinds,
 }
 
-impl Next<'_> {
+impl NextProcess<'_> {
     /// Returns the configuration file without the unavailable binds.
-    pub(super) fn possible(&self) -> String {
-        self.obstacles.leave_out(&self.text)
+    pub(super) fn startup_text(&self) -> String {
+        self.obstacles.remove_from(&self.text)
     }
 
-    pub(super) fn current(&self, process: ProcessId) -> Current {
+    pub(super) fn to_active(&self, process: ProcessId) -> ActiveProcess {
         let listeners = match self.obstacles.is_empty() {
             true => self.rendered.listeners().to_vec(),
-            false => Rendered::from_text(&self.possible(), "")
+            false => RenderedConfig::from_text(&self.startup_text(), "")
                 .listeners()
                 .to_vec(),
         };
-        Current {
+        ActiveProcess {
             process,
             generation: self.generation,
             socket: self.socket.clone(),
-            known: Some(self.known.clone()),
+            applied: Some(self.applied.clone()),
             revision: Some(self.revision),
-            sockets: verify::sockets(process, &listeners),
+            sockets: verify::listening_sockets(process, &listeners),
             listeners: listeners.into(),
-            warming: Warming::default(),
-            left_out: self.obstacles.words(),
+            slow_starts: SlowStarts::default(),
+            omitted: self.obstacles.messages(),
         }
     }
 }
@@ -79,23 +79,23 @@ impl Proxy {
     /// handover.
     pub(super) async fn replace(
         &mut self,
-        rendered: &Rendered,
+        rendered: &RenderedConfig,
         revision: Revision,
     ) -> Result<Option<String>, ApplyError> {
-        self.stopwatch.begin("check with HAProxy");
-        self.inspector.check_once(rendered).await?;
-        let conflicts = self.taken(rendered)?;
-        self.stopwatch.begin("prepare the handover");
+        self.stopwatch.start("check with HAProxy");
+        self.inspector.check_cached(rendered).await?;
+        let conflicts = self.conflicting_listeners(rendered)?;
+        self.stopwatch.start("prepare the handover");
         self.generation += 1;
         let socket = self.inspector.files().socket(self.generation);
-        let text = self.file_of(rendered, &socket)?;
-        self.lay_out(rendered)?.sync()?;
-        self.hand_over(Next {
+        let text = self.config_text(rendered, &socket)?;
+        self.write_aux_files(rendered)?.sync()?;
+        self.hand_over(NextProcess {
             rendered,
-            known: Arc::new(Known::of(rendered).having_read(self.inspector.files_read(rendered))),
+            applied: Arc::new(AppliedConfig::new(rendered).with_external_files(self.inspector.external_files(rendered))),
             revision,
             generation: self.generation,
-            obstacles: without(&text, &conflicts),
+            obstacles: omitted_binds(&text, &conflicts),
             text,
             socket,
         })
@@ -103,22 +103,22 @@ impl Proxy {
     }
 
     /// Starts the process described by `next` and soft-stops the previous one.
-    pub(super) async fn hand_over(&mut self, next: Next<'_>) -> Result<Option<String>, ApplyError> {
-        let old = self.inspector.alive();
+    pub(super) async fn hand_over(&mut self, next: NextProcess<'_>) -> Result<Option<String>, ApplyError> {
+        let old = self.inspector.live_process();
         // Read the blocklist counters now, because they are lost with the old process.
-        Blocker::new(self.inspector()).refused().await;
+        Blocker::new(self.inspector()).counts().await;
         let replaced = if self.inspector.settings().process.is_service() {
             self.replace_by_service(&next, old).await
         } else {
-            self.replace_ourselves(&next, old).await
+            self.replace_directly(&next, old).await
         };
-        self.sweep_firewall().await;
-        self.sweep();
+        self.clean_up_firewall().await;
+        self.remove_stale_files();
         replaced
     }
 
     /// Checks that the binary is still usable. A package upgrade can replace or remove it while the agent is running.
-    pub(super) async fn look_at_binary(&self) -> Result<(), ApplyError> {
+    pub(super) async fn check_binary(&self) -> Result<(), ApplyError> {
         let original = self.binary();
         let installed = Binary::find(Some(&original.path)).await?;
         if installed.version != original.version {
@@ -128,10 +128,10 @@ impl Proxy {
         Ok(())
     }
 
-    async fn replace_ourselves(
+    async fn replace_directly(
         &mut self,
-        next: &Next<'_>,
-        old: Option<Current>,
+        next: &NextProcess<'_>,
+        old: Option<ActiveProcess>,
     ) -> Result<Option<String>, ApplyError> {
         let prepared = match &old {
             Some(old) => Some(self.prepare_handover(old, &next.text, None).await?),
@@ -142,21 +142,21 @@ impl Proxy {
             let is_passing = prepared.choice.strategy == Strategy::PassFds;
             is_auto && is_passing && sharing_obstacle(&next.text).is_some()
         });
-        self.inspector.files().replace_config(&next.possible())?;
+        self.inspector.files().replace_config(&next.startup_text())?;
         let mut replaced = match (prepared, &old) {
-            (Some(prepared), Some(old)) if prepared.choice.stops_first => {
-                self.replace_stopped(next, old, prepared).await
+            (Some(prepared), Some(old)) if prepared.choice.stops_old_first => {
+                self.replace_stopping_first(next, old, prepared).await
             }
-            (prepared, old) => self.replace_beside(next, prepared.zip(old.as_ref())).await,
+            (prepared, old) => self.replace_overlapping(next, prepared.zip(old.as_ref())).await,
         };
         // The new process could not inherit every socket, and `noreuseport` prevents it from binding its own. Stop the
         // old process first.
-        if let (Err(ApplyError::Start(StartError::Refused(diagnostics))), Some(old), true) =
+        if let (Err(ApplyError::Start(StartError::Rejected(diagnostics))), Some(old), true) =
             (&replaced, &old, may_fall_back)
         {
             let reason = format!("the new process did not accept the sockets: {diagnostics}");
             replaced = match self.prepare_handover(old, &next.text, Some(reason)).await {
-                Ok(prepared) => self.replace_stopped(next, old, prepared).await,
+                Ok(prepared) => self.replace_stopping_first(next, old, prepared).await,
                 Err(error) => Err(error.into()),
             };
         }
@@ -167,64 +167,64 @@ impl Proxy {
     }
 
     /// Starts the new process while the old one is still serving.
-    async fn replace_beside(
+    async fn replace_overlapping(
         &mut self,
-        next: &Next<'_>,
-        handover_from: Option<(Prepared, &Current)>,
+        next: &NextProcess<'_>,
+        handover_from: Option<(PreparedHandover, &ActiveProcess)>,
     ) -> Result<Option<String>, ApplyError> {
         let source_socket = handover_from
             .as_ref()
             .filter(|(prepared, _)| prepared.choice.strategy == Strategy::PassFds)
             .map(|(_, old)| old.socket.clone());
-        self.stopwatch.begin("start the new process");
+        self.stopwatch.start("start the new process");
         let process = self
             .start(next.rendered, next.generation, source_socket.as_deref())
             .await?;
-        self.stopwatch.begin("wait until it serves");
+        self.stopwatch.start("wait until it serves");
         self.verify(next, process).await?;
-        self.stopwatch.begin("note what runs");
+        self.stopwatch.start("note what runs");
         if let Some((_, old)) = &handover_from {
             // Open the statistics session before the switch, so that the old process's clients are counted without a
             // gap.
-            self.inspector.old_stats().expect(old).await;
+            self.inspector.old_stats().attach(old).await;
         }
-        self.take_over(next, process).await?;
+        self.activate(next, process).await?;
         // The new process is serving, so later failures are reported but do not fail the apply.
         let Some((mut prepared, old)) = handover_from else {
             return Ok(None);
         };
-        self.stopwatch.begin("have the old process close its ports");
+        self.stopwatch.start("have the old process close its ports");
         let settle = self.inspector.settings().settle;
         let close_result = handover::close_sockets(
             old.process,
             prepared.window.as_mut(),
             settle,
-            CLOSE_DEADLINE,
-            settle + ARMED + CLOSE_DEADLINE,
+            CLOSE_TIMEOUT,
+            settle + ARM_TTL + CLOSE_TIMEOUT,
         )
         .await;
         let window_result = prepared.close_window().await;
         self.retire(old.process, old.generation);
-        Ok(Some(words(&prepared, old.process, close_result, window_result)))
+        Ok(Some(describe_handover(&prepared, old.process, close_result, window_result)))
     }
 
     /// Closes the old process's sockets and then starts the new process. New connections are delayed meanwhile if the
     /// strategy supports it.
-    async fn replace_stopped(
+    async fn replace_stopping_first(
         &mut self,
-        next: &Next<'_>,
-        old: &Current,
-        mut prepared: Prepared,
+        next: &NextProcess<'_>,
+        old: &ActiveProcess,
+        mut prepared: PreparedHandover,
     ) -> Result<Option<String>, ApplyError> {
-        self.stopwatch.begin("have the old process close its ports");
-        self.inspector.old_stats().expect(old).await;
+        self.stopwatch.start("have the old process close its ports");
+        self.inspector.old_stats().attach(old).await;
         let settings = self.inspector.settings();
-        let max_window = settings.settle + ARMED + CLOSE_DEADLINE + settings.start_timeout;
+        let max_window = settings.settle + ARM_TTL + CLOSE_TIMEOUT + settings.start_timeout;
         let close_result = handover::close_sockets(
             old.process,
             prepared.window.as_mut(),
             settings.settle,
-            CLOSE_DEADLINE,
+            CLOSE_TIMEOUT,
             max_window,
         )
         .await;
@@ -233,31 +233,31 @@ impl Proxy {
             return Err(error.into());
         }
         self.retire(old.process, old.generation);
-        self.stopwatch.begin("start the new process");
+        self.stopwatch.start("start the new process");
         let started = self.start(next.rendered, next.generation, None).await;
         if started.is_err() {
-            self.bring_back(next, old).await;
+            self.restart_previous(next, old).await;
         }
         let window_result = prepared.close_window().await;
         let process = started?;
-        self.stopwatch.begin("wait until it serves");
+        self.stopwatch.start("wait until it serves");
         let served = match self.verify(next, process).await {
-            Ok(()) => self.take_over(next, process).await,
+            Ok(()) => self.activate(next, process).await,
             Err(error) => Err(error.into()),
         };
         if let Err(error) = served {
-            self.bring_back(next, old).await;
+            self.restart_previous(next, old).await;
             return Err(error);
         }
-        Ok(Some(words(&prepared, old.process, close_result, window_result)))
+        Ok(Some(describe_handover(&prepared, old.process, close_result, window_result)))
     }
 
     /// Restarts the last good configuration after its process has closed its sockets.
-    async fn bring_back(&mut self, next: &Next<'_>, old: &Current) {
+    async fn restart_previous(&mut self, next: &NextProcess<'_>, old: &ActiveProcess) {
         self.restore_file();
         let launched = self.start(next.rendered, old.generation, None);
         let current = match launched.await {
-            Ok(process) => Some(old.clone().goes_on_as(process)),
+            Ok(process) => Some(old.clone().with_process(process)),
             Err(error) => {
                 tracing::error!(error = %with_causes(&error), "failed to restart the last good configuration");
                 None
@@ -265,7 +265,7 @@ impl Proxy {
         };
         if let (Some(current), Ok(Some(text))) = (&current, self.inspector.files().read_config())
             && let Some(revision) = current.revision
-            && let Err(error) = self.note(current, revision, &text)
+            && let Err(error) = self.persist_state(current, revision, &text)
         {
             tracing::warn!(error = %with_causes(&error), "failed to persist the applied state");
         }
@@ -277,60 +277,60 @@ impl Proxy {
     ///
     /// # Errors
     /// Fails if no listener would remain.
-    fn taken(&self, rendered: &Rendered) -> Result<Vec<(Listener, String)>, StartError> {
+    fn conflicting_listeners(&self, rendered: &RenderedConfig) -> Result<Vec<(Listener, String)>, StartError> {
         let held = self.current.borrow().clone();
         let held = held.map(|current| current.listeners).unwrap_or_default();
-        let conflicts = self.inspector.taken(rendered.listeners(), &held);
+        let conflicts = self.inspector.conflicting_listeners(rendered.listeners(), &held);
         if conflicts.is_empty() || conflicts.len() < rendered.listeners().len() {
             return Ok(conflicts);
         }
-        let diagnostics = self.inspector.taken_ports(rendered, &held);
-        Err(StartError::Refused(Findings(diagnostics)))
+        let diagnostics = self.inspector.port_conflicts(rendered, &held);
+        Err(StartError::Rejected(Diagnostics(diagnostics)))
     }
 
     /// Returns the processes that the agent or the service has started.
-    pub(super) fn ours(&self) -> Vec<ProcessId> {
-        self.inspector.ours()
+    pub(super) fn managed_processes(&self) -> Vec<ProcessId> {
+        self.inspector.managed_processes()
     }
 
     /// Starts the process of `generation` from the configuration file. On success, the process is listening. `rendered`
     /// is used to map errors to spec paths.
     async fn start(
         &self,
-        rendered: &Rendered,
+        rendered: &RenderedConfig,
         generation: u64,
         take_sockets_from: Option<&Path>,
     ) -> Result<ProcessId, StartError> {
         let files = self.inspector.files();
         let (config, pid_file) = (files.config(), files.pid_file(generation));
-        let attempted = attempt(Attempt {
+        let attempted = try_start(StartOptions {
             binary: &self.binary().path,
             config: &config,
             pid_file: &pid_file,
             take_sockets_from,
-            is_lenient: false,
-            deadline: self.inspector.settings().start_timeout,
+            allows_unresolved_servers: false,
+            timeout: self.inspector.settings().start_timeout,
         });
-        let to_error = |output: String| StartError::refused(&output, &config, rendered);
+        let to_error = |output: String| StartError::from_stderr(&output, &config, rendered);
         attempted.await?.map_err(to_error)
     }
 
     /// Waits until `process` is serving, and stops it if it fails to.
-    async fn verify(&mut self, next: &Next<'_>, process: ProcessId) -> Result<(), VerifyError> {
+    async fn verify(&mut self, next: &NextProcess<'_>, process: ProcessId) -> Result<(), VerifyError> {
         let timeout = self.inspector.settings().verify_timeout;
-        let verified = verify::comes_to_serve(process, &next.socket, timeout, || ()).await;
+        let verified = verify::wait_until_serving(process, &next.socket, timeout, || ()).await;
         if verified.is_err() {
-            self.give_up(process, next.generation).await;
+            self.abort_process(process, next.generation).await;
         }
         verified
     }
 
     /// Records `process` as active, or stops it if that fails. This precedes the soft stop of the old process, so a
     /// process is still serving if the agent dies at any point.
-    async fn take_over(&mut self, next: &Next<'_>, process: ProcessId) -> Result<(), ApplyError> {
-        let current = next.current(process);
-        if let Err(error) = self.note_whole(next, &current) {
-            self.give_up(process, next.generation).await;
+    async fn activate(&mut self, next: &NextProcess<'_>, process: ProcessId) -> Result<(), ApplyError> {
+        let current = next.to_active(process);
+        if let Err(error) = self.persist_full_config(next, &current) {
+            self.abort_process(process, next.generation).await;
             return Err(error);
         }
         self.current.send_replace(Some(current));
@@ -339,19 +339,19 @@ impl Proxy {
 
     /// Persists the applied state with the complete configuration file, so that omitted binds can be restored once they
     /// are available.
-    pub(super) fn note_whole(&self, next: &Next<'_>, current: &Current) -> Result<(), ApplyError> {
+    pub(super) fn persist_full_config(&self, next: &NextProcess<'_>, current: &ActiveProcess) -> Result<(), ApplyError> {
         if !next.obstacles.is_empty() {
-            self.inspector.files().put_config(&next.text)?;
+            self.inspector.files().overwrite_config(&next.text)?;
         }
-        self.note(current, next.revision, &next.text)
+        self.persist_state(current, next.revision, &next.text)
     }
 
     /// Stops a failed new process. It tries a soft stop first, because the process may already have accepted
     /// connections.
-    async fn give_up(&mut self, process: ProcessId, generation: u64) {
+    async fn abort_process(&mut self, process: ProcessId, generation: u64) {
         let (no_window, no_delay) = (None, Duration::ZERO);
         let close_result =
-            handover::close_sockets(process, no_window, no_delay, GIVE_UP_DEADLINE, no_delay).await;
+            handover::close_sockets(process, no_window, no_delay, ABORT_TIMEOUT, no_delay).await;
         if !matches!(close_result, Ok(true)) {
             let _ = process.signal(Signal::KILL);
         }
@@ -360,20 +360,20 @@ impl Proxy {
 }
 
 /// Returns the binds of `text` that use the ports in `conflicts`, and logs each one.
-fn without(text: &str, conflicts: &[(Listener, String)]) -> Obstacles {
-    let mut obstacles = Obstacles::default();
+fn omitted_binds(text: &str, conflicts: &[(Listener, String)]) -> UnavailableBinds {
+    let mut obstacles = UnavailableBinds::default();
     if !conflicts.is_empty() {
         add_binds(&mut obstacles, text, conflicts);
     }
-    for bind in obstacles.words() {
+    for bind in obstacles.messages() {
         tracing::warn!("starting HAProxy without {bind}");
     }
     obstacles
 }
 
 /// Describes a completed handover, including any errors during it.
-pub(super) fn words(
-    prepared: &Prepared,
+pub(super) fn describe_handover(
+    prepared: &PreparedHandover,
     old: ProcessId,
     close_result: Result<bool, HandoverError>,
     window_result: Result<(), FirewallError>,
@@ -385,7 +385,7 @@ pub(super) fn words(
         (Ok(false), _) => format!(
             "{choice}; but process {} has not closed its listeners within {} s",
             old.pid,
-            CLOSE_DEADLINE.as_secs()
+            CLOSE_TIMEOUT.as_secs()
         ),
         (Err(error), _) => format!("{choice}; but {}", with_causes(&error)),
     }

@@ -9,96 +9,96 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use hafleet_kit::Backoff;
-use hafleet_model::spec::Finding;
+use hafleet_model::spec::Diagnostic;
 use hafleet_model::{Revision, with_causes};
 
-use super::adopt::{self, Current};
-use super::replace::Next;
+use super::adopt::{self, ActiveProcess};
+use super::replace::NextProcess;
 use super::runtime_apply::commands;
-use super::service::Ask;
+use super::service::ServiceAction;
 use super::{ApplyError, Proxy, verify};
-use crate::beside::rename_in_lists;
+use crate::aux_files::rename_in_crt_lists;
 use crate::files::FileError;
-use crate::partial::Obstacles;
-use crate::plan::{Known, Step, Target};
+use crate::partial::UnavailableBinds;
+use crate::plan::{AppliedConfig, Step, ServerRef};
 use crate::process::{
-    AppliedState, Attempt, ProcessId, Restored, StartError, attempt, call_service, read_applied,
+    AppliedState, StartOptions, ProcessId, Restored, StartError, try_start, call_service, read_applied,
 };
-use crate::render::{MAPS, Prelude, Rendered};
+use crate::render::{MAPS_DIR_VAR, Prelude, RenderedConfig};
 use crate::runtime::{AdminState, RuntimeError, RuntimeSocket};
-use crate::warming::Warming;
+use crate::slow_start::SlowStarts;
 
 /// The maximum number of start attempts, each of which omits more of the configuration.
-const MAX_ROUNDS: usize = 8;
+const MAX_START_ATTEMPTS: usize = 8;
 /// The backoff after the first restart. It doubles with each consecutive restart, up to [`MAX_BACKOFF`].
-const FIRST_PAUSE: Duration = Duration::from_secs(1);
-const LONGEST_PAUSE: Duration = Duration::from_secs(60);
+const INITIAL_BACKOFF: Duration = Duration::from_secs(1);
+const MAX_BACKOFF: Duration = Duration::from_secs(60);
 
 /// The result of restoring the last configuration.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Restart {
+pub struct RestoreOutcome {
     /// The spec's revision, if the applied state was readable.
     pub revision: Option<Revision>,
     /// The PID of the active process.
     pub pid: u32,
     /// The parts of the configuration that were omitted, each with the reason.
-    pub left_out: Vec<String>,
-    pub took: Duration,
+    pub omitted: Vec<String>,
+    pub duration: Duration,
 }
 
-impl Restart {
-    fn of(current: Current, started_at: Instant) -> Self {
+impl RestoreOutcome {
+    fn new(current: ActiveProcess, started_at: Instant) -> Self {
         Self {
             revision: current.revision,
             pid: current.process.pid,
-            left_out: current.left_out,
-            took: started_at.elapsed(),
+            omitted: current.omitted,
+            duration: started_at.elapsed(),
         }
     }
 }
 
 /// Exponential backoff that prevents a crashing HAProxy from being restarted in a tight loop.
 #[derive(Debug, Default)]
-pub(super) struct Restarts {
+pub(super) struct RestartBackoff {
     last: Option<Instant>,
-    in_a_row: u32,
+    consecutive: u32,
 }
 
-impl Restarts {
+impl RestartBackoff {
     /// Returns whether the backoff after the last attempt has elapsed at `now`.
-    fn may_begin(&self, now: Instant) -> bool {
-        let delay = Backoff::new(FIRST_PAUSE, LONGEST_PAUSE).delay(self.in_a_row.saturating_sub(1));
-        self.since(now).is_none_or(|since| since >= delay)
+    fn is_ready(&self, now: Instant) -> bool {
+        let delay = Backoff::new(INITIAL_BACKOFF, MAX_BACKOFF).delay(self.consecutive.saturating_sub(1));
+        self.elapsed(now).is_none_or(|since| since >= delay)
     }
 
     /// Records an attempt at `now`. An attempt long after the last one resets the backoff.
-    fn begin(&mut self, now: Instant) {
+    fn record_attempt(&mut self, now: Instant) {
         let is_first = self
-            .since(now)
-            .is_none_or(|since| since > 2 * LONGEST_PAUSE);
-        self.in_a_row = if is_first { 1 } else { self.in_a_row + 1 };
+            .elapsed(now)
+            .is_none_or(|since| since > 2 * MAX_BACKOFF);
+        self.consecutive = if is_first { 1 } else { self.consecutive + 1 };
         self.last = Some(now);
     }
 
-    fn since(&self, now: Instant) -> Option<Duration> {
+    fn elapsed(&self, now: Instant) -> Option<Duration> {
         Some(now.saturating_duration_since(self.last?))
     }
 }
 
 /// The last configuration, as found on disk.
-struct Last {
-    noted: Option<Box<AppliedState>>,
+struct LastConfig {
+    recorded: Option<Box<AppliedState>>,
     /// The content of the configuration file.
     text: String,
     generation: u64,
 }
 
 /// A process started with the available parts of a configuration.
-struct Started {
+struct StartedProcess {
     process: ProcessId,
-    left_out: Vec<String>,
+    omitted: Vec<String>,
     /// The configuration without the omitted parts.
-    possible: String,
+    startup_text: String,
 }
 
 impl Proxy {
@@ -109,26 +109,26 @@ impl Proxy {
     ///
     /// # Errors
     /// Fails if HAProxy does not start or its files cannot be read.
-    pub async fn restore_last(&mut self) -> Result<Option<Restart>, ApplyError> {
+    pub async fn restore_last(&mut self) -> Result<Option<RestoreOutcome>, ApplyError> {
         let started_at = Instant::now();
-        self.note_end();
-        if self.inspector.alive().is_some() || !self.restarts.may_begin(started_at) {
+        self.record_exit();
+        if self.inspector.live_process().is_some() || !self.restarts.is_ready(started_at) {
             return Ok(None);
         }
         let last = self.current.borrow().clone();
-        if last.is_some_and(|last| self.inspector.serves_otherwise(&last).is_some()) {
+        if last.is_some_and(|last| self.inspector.external_replacement(&last).is_some()) {
             return Ok(None);
         }
-        adopt::mend_file(self.inspector.files())?;
-        let Some(last) = self.last()? else {
+        adopt::recover_config_file(self.inspector.files())?;
+        let Some(last) = self.read_last_config()? else {
             return Ok(None);
         };
-        self.restarts.begin(started_at);
+        self.restarts.record_attempt(started_at);
         let restored = match self.inspector.settings().process.is_service() {
             true => self.start_service(&last).await?,
             false => self.start_last(&last).await?,
         };
-        Ok(Some(Restart::of(restored, started_at)))
+        Ok(Some(RestoreOutcome::new(restored, started_at)))
     }
 
     /// Reloads HAProxy with its complete configuration once the parts omitted at startup are available. Returns `None`
@@ -138,35 +138,35 @@ impl Proxy {
     ///
     /// # Errors
     /// Fails if the complete configuration still cannot be started. The running process is not affected.
-    pub async fn complete_last(&mut self) -> Result<Option<Restart>, ApplyError> {
+    pub async fn restore_omitted(&mut self) -> Result<Option<RestoreOutcome>, ApplyError> {
         let started_at = Instant::now();
-        let alive = self.inspector.alive();
-        let is_partial = alive.is_some_and(|alive| !alive.left_out.is_empty());
-        if !is_partial || !self.restarts.may_begin(started_at) {
+        let alive = self.inspector.live_process();
+        let is_partial = alive.is_some_and(|alive| !alive.omitted.is_empty());
+        if !is_partial || !self.restarts.is_ready(started_at) {
             return Ok(None);
         }
-        adopt::mend_file(self.inspector.files())?;
-        let last = self.last()?.filter(|last| last.noted.is_some());
-        let Some(last) = last.filter(|last| self.inspector.missing(&last.text).is_empty()) else {
+        adopt::recover_config_file(self.inspector.files())?;
+        let last = self.read_last_config()?.filter(|last| last.recorded.is_some());
+        let Some(last) = last.filter(|last| self.inspector.unavailable_binds(&last.text).is_empty()) else {
             return Ok(None);
         };
-        self.restarts.begin(started_at);
-        let restored = self.complete(&last).await?;
-        Ok(Some(Restart::of(restored, started_at)))
+        self.restarts.record_attempt(started_at);
+        let restored = self.reload_complete(&last).await?;
+        Ok(Some(RestoreOutcome::new(restored, started_at)))
     }
 
     /// Returns whether any fleet certificate of the last configuration is missing on disk, as happens when they were
     /// kept on a tmpfs.
     pub fn has_lost_certificates(&self) -> bool {
-        let last = self.last().ok().flatten();
-        let recorded = last.and_then(|last| last.noted);
+        let last = self.read_last_config().ok().flatten();
+        let recorded = last.and_then(|last| last.recorded);
         recorded.is_some_and(|recorded| {
             let mut files = recorded.known.certificates.keys();
             files.any(|path| !Path::new(path).exists())
         })
     }
 
-    fn last(&self) -> Result<Option<Last>, FileError> {
+    fn read_last_config(&self) -> Result<Option<LastConfig>, FileError> {
         let files = self.inspector.files();
         let recorded = match read_applied(files)? {
             Restored::Applied(state) => Some(state),
@@ -180,8 +180,8 @@ impl Proxy {
             Some(recorded) => recorded.generation,
             None => generation_in(&text).unwrap_or(self.generation.max(1)),
         };
-        Ok(Some(Last {
-            noted: recorded,
+        Ok(Some(LastConfig {
+            recorded,
             text,
             generation,
         }))
@@ -189,10 +189,10 @@ impl Proxy {
 
     /// Returns the last configuration with its prelude and certificate paths updated, in case directories have moved
     /// since it was written.
-    fn refreshed(&self, last: &Last, generation: u64) -> Option<String> {
+    fn with_current_paths(&self, last: &LastConfig, generation: u64) -> Option<String> {
         let files = self.inspector.files();
-        let (prelude, body) = Prelude::part(&last.text)?;
-        let maps = Prelude::value(prelude, &format!("setenv {MAPS}"))?;
+        let (prelude, body) = Prelude::split_file(&last.text)?;
+        let maps = Prelude::value(prelude, &format!("setenv {MAPS_DIR_VAR}"))?;
         let root = files.maps_root();
         let maps = match maps.file_name() {
             Some(name) if Some(name) != root.file_name() => root.join(name),
@@ -200,86 +200,86 @@ impl Proxy {
         };
         let mut body = body.to_owned();
         let certificates = last
-            .noted
+            .recorded
             .iter()
             .flat_map(|recorded| recorded.known.certificates.keys());
         for path in certificates.filter(|path| !Path::new(path).exists()) {
-            let moved = self.inspector.certificates().place_of(Path::new(path));
+            let moved = self.inspector.certificates().relocated_path(Path::new(path));
             if let Some(moved) = moved.filter(|moved| moved.exists()) {
                 let moved = moved.display().to_string();
-                if let Err(error) = rename_in_lists(&maps, path, &moved) {
+                if let Err(error) = rename_in_crt_lists(&maps, path, &moved) {
                     tracing::warn!(error = %with_causes(&error), "failed to update moved certificate paths in a crt-list");
                 }
                 body = body.replace(path, &moved);
             }
         }
-        let prelude = Prelude::new(&files.socket(generation), &maps, &files.state()).ok()?;
-        let prelude = self.inspector.suited(prelude, &body);
+        let prelude = Prelude::new(&files.socket(generation), &maps, &files.server_state_path()).ok()?;
+        let prelude = self.inspector.adapt_prelude(prelude, &body);
         Some(format!("{prelude}{body}"))
     }
 
     /// Starts HAProxy directly. It tries the configuration with updated paths first, and then the unmodified file.
-    async fn start_last(&mut self, last: &Last) -> Result<Current, ApplyError> {
-        let refreshed = self.refreshed(last, last.generation);
+    async fn start_last(&mut self, last: &LastConfig) -> Result<ActiveProcess, ApplyError> {
+        let refreshed = self.with_current_paths(last, last.generation);
         let refreshed = refreshed.filter(|text| *text != last.text);
         let mut first_error = None;
         for text in refreshed.iter().chain([&last.text]) {
-            match self.start_as_far_as_possible(last, text).await {
-                Ok(started) => return Ok(self.take_note(last, started, text).await),
+            match self.start_best_effort(last, text).await {
+                Ok(started) => return Ok(self.activate_restored(last, started, text).await),
                 Err(error) => first_error = first_error.or(Some(error)),
             }
         }
         let files = self.inspector.files();
         if files.read_config()?.as_ref() != Some(&last.text) {
-            files.put_config(&last.text)?;
+            files.overwrite_config(&last.text)?;
         }
-        Err(first_error.unwrap_or_else(|| nothing_to_start().into()))
+        Err(first_error.unwrap_or_else(|| foreign_config_error().into()))
     }
 
     /// Starts a process with `text`, retrying without the parts that HAProxy's errors point to.
-    async fn start_as_far_as_possible(
+    async fn start_best_effort(
         &self,
-        last: &Last,
+        last: &LastConfig,
         text: &str,
-    ) -> Result<Started, ApplyError> {
+    ) -> Result<StartedProcess, ApplyError> {
         let files = self.inspector.files();
         let (config, pid_file) = (files.config(), files.pid_file(last.generation));
-        let mut obstacles = Obstacles::default();
+        let mut obstacles = UnavailableBinds::default();
         // Check for port conflicts first, because two HAProxy processes of the same user would silently share a port.
-        self.inspector.add_taken(&mut obstacles, text);
+        self.inspector.add_port_conflicts(&mut obstacles, text);
         let mut unresolved = None;
         let mut output = String::new();
-        for _ in 0..MAX_ROUNDS {
-            let startup_text = obstacles.leave_out(text);
+        for _ in 0..MAX_START_ATTEMPTS {
+            let startup_text = obstacles.remove_from(text);
             // Avoid unnecessary writes, because the disk may be full.
             match files.read_config()? {
                 Some(on_disk) if on_disk == startup_text => {}
                 Some(on_disk) if on_disk == last.text => files.replace_config(&startup_text)?,
-                _ => files.put_config(&startup_text)?,
+                _ => files.overwrite_config(&startup_text)?,
             }
-            let started = attempt(Attempt {
+            let started = try_start(StartOptions {
                 binary: &self.binary().path,
                 config: &config,
                 pid_file: &pid_file,
                 take_sockets_from: None,
-                is_lenient: unresolved.is_some(),
-                deadline: self.inspector.settings().start_timeout,
+                allows_unresolved_servers: unresolved.is_some(),
+                timeout: self.inspector.settings().start_timeout,
             });
             output = match started.await? {
                 Ok(process) => {
                     if startup_text != text {
-                        files.put_config(text)?;
+                        files.overwrite_config(text)?;
                     }
-                    let omitted = obstacles.words().into_iter().chain(unresolved);
-                    return Ok(Started {
+                    let omitted = obstacles.messages().into_iter().chain(unresolved);
+                    return Ok(StartedProcess {
                         process,
-                        left_out: omitted.collect(),
-                        possible: startup_text,
+                        omitted: omitted.collect(),
+                        startup_text,
                     });
                 }
                 Err(output) => output,
             };
-            if obstacles.add_blamed(text, &config, &output) {
+            if obstacles.add_from_alerts(text, &config, &output) {
                 continue;
             }
             if unresolved.is_some() || !output.contains("could not resolve address") {
@@ -287,96 +287,96 @@ impl Proxy {
             }
             unresolved = Some("servers whose names cannot be resolved".to_owned());
         }
-        let rendered = Rendered::from_text(text, "");
-        Err(StartError::refused(&output, &config, &rendered).into())
+        let rendered = RenderedConfig::from_text(text, "");
+        Err(StartError::from_stderr(&output, &config, &rendered).into())
     }
 
     /// Starts HAProxy through the service. The complete configuration is tried first, because the init system may be
     /// starting it at the same time. If that fails, unavailable parts are omitted. HAProxy's error output is not
     /// available in this mode.
-    async fn start_service(&mut self, last: &Last) -> Result<Current, ApplyError> {
+    async fn start_service(&mut self, last: &LastConfig) -> Result<ActiveProcess, ApplyError> {
         let files = self.inspector.files();
         let settings = self.inspector.settings();
         let socket = files.socket(last.generation);
         let is_moved = socket_in(&last.text).as_ref() != Some(&socket);
-        let refreshed = self.refreshed(last, last.generation).filter(|_| is_moved);
+        let refreshed = self.with_current_paths(last, last.generation).filter(|_| is_moved);
         let text = refreshed.unwrap_or_else(|| last.text.clone());
         if text != last.text {
             files.replace_config(&text)?;
         }
-        if let Some(command) = settings.process.forgive() {
+        if let Some(command) = settings.process.reset_failed_command() {
             // A service that has failed too often does not start until it is reset. Otherwise the reset is harmless.
             let _ = call_service(&command, settings.start_timeout).await;
         }
-        let mut process = self.have_taken(Ask::Start, &socket).await;
-        let mut obstacles = Obstacles::default();
+        let mut process = self.trigger_and_wait(ServiceAction::Start, &socket).await;
+        let mut obstacles = UnavailableBinds::default();
         if process.is_err() {
-            obstacles = self.inspector.missing(&text);
+            obstacles = self.inspector.unavailable_binds(&text);
         }
-        let startup_text = obstacles.leave_out(&text);
+        let startup_text = obstacles.remove_from(&text);
         if !obstacles.is_empty() {
             files.replace_config(&startup_text)?;
-            process = self.have_taken(Ask::Start, &socket).await;
-            files.put_config(&text)?;
+            process = self.trigger_and_wait(ServiceAction::Start, &socket).await;
+            files.overwrite_config(&text)?;
         }
-        let started = Started {
+        let started = StartedProcess {
             process: process?,
-            left_out: obstacles.words(),
-            possible: startup_text,
+            omitted: obstacles.messages(),
+            startup_text,
         };
-        Ok(self.take_note(last, started, &text).await)
+        Ok(self.activate_restored(last, started, &text).await)
     }
 
     /// Replaces the process that runs a partial configuration with one that runs all of it.
-    async fn complete(&mut self, last: &Last) -> Result<Current, ApplyError> {
+    async fn reload_complete(&mut self, last: &LastConfig) -> Result<ActiveProcess, ApplyError> {
         self.generation += 1;
         let generation = self.generation;
-        let text = self.refreshed(last, generation);
-        let (text, recorded) = text.zip(last.noted.as_ref()).ok_or_else(nothing_to_start)?;
-        let body = Prelude::part(&text).map_or(text.as_str(), |(_, body)| body);
-        let rendered = Rendered::from_text(body, "");
-        let next = Next {
+        let text = self.with_current_paths(last, generation);
+        let (text, recorded) = text.zip(last.recorded.as_ref()).ok_or_else(foreign_config_error)?;
+        let body = Prelude::split_file(&text).map_or(text.as_str(), |(_, body)| body);
+        let rendered = RenderedConfig::from_text(body, "");
+        let next = NextProcess {
             rendered: &rendered,
-            known: Arc::new(
-                Known::clone(&recorded.known).having_read(self.inspector.files_read(&rendered)),
+            applied: Arc::new(
+                AppliedConfig::clone(&recorded.known).with_external_files(self.inspector.external_files(&rendered)),
             ),
             revision: recorded.revision,
             generation,
             socket: self.inspector.files().socket(generation),
             text: text.clone(),
-            obstacles: Obstacles::default(),
+            obstacles: UnavailableBinds::default(),
         };
         self.hand_over(next).await?;
-        let current = self.inspector.alive();
-        let current = current.ok_or_else(nothing_to_start)?;
-        self.ask_again(&current).await;
+        let current = self.inspector.live_process();
+        let current = current.ok_or_else(foreign_config_error)?;
+        self.reapply_admin_states(&current).await;
         Ok(current)
     }
 
     /// Records the restored process as active and reapplies the admin states of its servers.
-    async fn take_note(&mut self, last: &Last, started: Started, text: &str) -> Current {
-        let recorded = last.noted.as_ref();
+    async fn activate_restored(&mut self, last: &LastConfig, started: StartedProcess, text: &str) -> ActiveProcess {
+        let recorded = last.recorded.as_ref();
         let default_socket = || self.inspector.files().socket(last.generation);
-        let startup_text = Rendered::from_text(&started.possible, "");
-        let files = self.inspector.files_read(&startup_text);
+        let startup_text = RenderedConfig::from_text(&started.startup_text, "");
+        let files = self.inspector.external_files(&startup_text);
         let listeners = startup_text.listeners().to_vec();
-        let current = Current {
+        let current = ActiveProcess {
             process: started.process,
             generation: last.generation,
             socket: socket_in(text).unwrap_or_else(default_socket),
-            known: recorded.map(|recorded| Arc::new(Known::clone(&recorded.known).having_read(files))),
+            applied: recorded.map(|recorded| Arc::new(AppliedConfig::clone(&recorded.known).with_external_files(files))),
             revision: recorded.map(|recorded| recorded.revision),
-            sockets: verify::sockets(started.process, &listeners),
+            sockets: verify::listening_sockets(started.process, &listeners),
             listeners: listeners.into(),
-            warming: Warming::default(),
-            left_out: started.left_out,
+            slow_starts: SlowStarts::default(),
+            omitted: started.omitted,
         };
         self.was_applied = true;
         self.generation = self.generation.max(last.generation);
         self.current.send_replace(Some(current.clone()));
-        self.ask_again(&current).await;
+        self.reapply_admin_states(&current).await;
         if let Some(revision) = current.revision
-            && let Err(error) = self.note(&current, revision, text)
+            && let Err(error) = self.persist_state(&current, revision, text)
         {
             tracing::warn!(error = %with_causes(&error), "failed to persist the applied state");
         }
@@ -385,52 +385,52 @@ impl Proxy {
 
     /// Reapplies the recorded admin states. The configuration cannot express a drain, nor maintenance for a server line
     /// that uses quoting.
-    async fn ask_again(&self, current: &Current) {
+    async fn reapply_admin_states(&self, current: &ActiveProcess) {
         let steps = current
-            .known
+            .applied
             .as_deref()
-            .map(states_asked)
+            .map(admin_state_steps)
             .unwrap_or_default();
         if steps.is_empty() {
             return;
         }
         let socket = RuntimeSocket::new(&current.socket);
-        if let Err(error) = tell(&socket, &steps).await {
+        if let Err(error) = execute_steps(&socket, &steps).await {
             tracing::warn!(error = %with_causes(&error), "failed to restore admin states; drained or disabled servers may receive requests");
         }
     }
 }
 
 /// Returns the steps that restore all admin states other than `ready`.
-fn states_asked(applied: &Known) -> Vec<Step> {
+fn admin_state_steps(applied: &AppliedConfig) -> Vec<Step> {
     let steps = applied.admin.iter().filter_map(|(target, state)| {
         let (backend, server) = target.split_once('/')?;
-        let target = Target::new(backend, server);
+        let target = ServerRef::new(backend, server);
         let state = *state;
         (state != AdminState::Ready).then_some(Step::SetState { target, state })
     });
     steps.collect()
 }
 
-async fn tell(socket: &RuntimeSocket, steps: &[Step]) -> Result<(), RuntimeError> {
+async fn execute_steps(socket: &RuntimeSocket, steps: &[Step]) -> Result<(), RuntimeError> {
     let mut session = socket.session().await?;
     for step in steps {
         for command in commands(step)? {
-            session.tell(&command).await?;
+            session.execute(&command).await?;
         }
     }
     Ok(())
 }
 
 /// Returns the error for a configuration file that was removed or replaced externally since it was inspected.
-fn nothing_to_start() -> StartError {
+fn foreign_config_error() -> StartError {
     let message = "the configuration file was changed outside hafleet";
-    StartError::Refused(Finding::new("", message).into())
+    StartError::Rejected(Diagnostic::new("", message).into())
 }
 
 /// Returns the runtime socket in the prelude of `text`.
 fn socket_in(text: &str) -> Option<std::path::PathBuf> {
-    Prelude::value(Prelude::part(text)?.0, "stats socket")
+    Prelude::value(Prelude::split_file(text)?.0, "stats socket")
 }
 
 /// Returns the generation of the process for which `text` was written.
@@ -448,12 +448,12 @@ mod tests {
     #[test]
     fn repeated_restarts_back_off_exponentially() {
         let started_at = Instant::now();
-        let mut restarts = Restarts::default();
+        let mut restarts = RestartBackoff::default();
         let mut try_start = |second| {
             let now = started_at + Duration::from_secs(second);
-            let is_ready = restarts.may_begin(now);
+            let is_ready = restarts.is_ready(now);
             if is_ready {
-                restarts.begin(now);
+                restarts.record_attempt(now);
             }
             is_ready
         };

@@ -6,51 +6,51 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use hafleet_model::Revision;
-use hafleet_model::report::Change;
+use hafleet_model::report::ApplyMethod;
 use hafleet_model::with_causes;
 use tokio::time::Instant;
 
-use super::adopt::Current;
-use super::spelled_out::spelled_out;
-use super::{ApplyError, Proxy, newcomers, running};
-use crate::plan::{self, Known, Plan, Step, Target};
-use crate::render::{GIVEN_DIR, Rendered};
-use crate::runtime::{AdminState, Command, Patterns, RuntimeError, RuntimeSocket, Session};
+use super::adopt::ActiveProcess;
+use super::resolve_step::resolve_arguments;
+use super::{ApplyError, Proxy, pending_servers, runtime_state};
+use crate::plan::{self, AppliedConfig, Plan, Step, ServerRef};
+use crate::render::{SPEC_FILES_DIR, RenderedConfig};
+use crate::runtime::{AdminState, Command, PatternRef, RuntimeError, RuntimeSocket, Session};
 
 /// How long an accepted command may take to have an effect.
-const EFFECT_DEADLINE: Duration = Duration::from_secs(1);
-const EFFECT_PAUSE: Duration = Duration::from_millis(10);
+const EFFECT_TIMEOUT: Duration = Duration::from_secs(1);
+const EFFECT_POLL_INTERVAL: Duration = Duration::from_millis(10);
 
 impl Proxy {
     /// Executes a plan that needs no reload. Returns that plan, or a reload plan if a step failed.
     ///
     /// The file is written before the commands are sent. If the agent dies in between, the file does not match the
     /// applied state, and the next agent restores the previous file.
-    pub(super) async fn apply_softly(
+    pub(super) async fn apply_at_runtime(
         &mut self,
-        rendered: &Rendered,
+        rendered: &RenderedConfig,
         revision: Revision,
         plan: Plan,
     ) -> Result<Plan, ApplyError> {
         let Some(current) = self.current.borrow().clone() else {
-            return Ok(Plan::whole(Change::Start, "HAProxy is not running"));
+            return Ok(Plan::without_steps(ApplyMethod::Start, "HAProxy is not running"));
         };
-        self.stopwatch.begin("write the configuration");
-        let text = self.file_of(rendered, &current.socket)?;
+        self.stopwatch.start("write the configuration");
+        let text = self.config_text(rendered, &current.socket)?;
         let is_on_disk = self.inspector.files().read_config()?.as_ref() == Some(&text);
-        if !is_on_disk && !is_sure_to_pass(&current, rendered) {
-            self.stopwatch.begin("check with HAProxy");
-            self.inspector.check_once(rendered).await?;
-            self.stopwatch.begin("write the configuration");
+        if !is_on_disk && !is_known_valid(&current, rendered) {
+            self.stopwatch.start("check with HAProxy");
+            self.inspector.check_cached(rendered).await?;
+            self.stopwatch.start("write the configuration");
         }
-        let mut unsynced = self.lay_out(rendered)?;
+        let mut unsynced = self.write_aux_files(rendered)?;
         if !is_on_disk {
             let files = self.inspector.files();
-            files.replace_config_soon(&text, &mut unsynced)?;
+            files.replace_config_deferred(&text, &mut unsynced)?;
         }
-        self.stopwatch.begin("tell the running process");
+        self.stopwatch.start("tell the running process");
         let result = self.run_steps(&current, rendered, &plan.steps).await;
-        self.stopwatch.begin("note what runs");
+        self.stopwatch.start("note what runs");
         unsynced.sync()?;
         if let Err(error) = result {
             if !is_on_disk {
@@ -59,13 +59,13 @@ impl Proxy {
             let reason = format!("{}: {}", plan.reason, with_causes(&error));
             return Ok(Plan {
                 drift: plan.drift,
-                ..Plan::whole(Change::Reload, reason)
+                ..Plan::without_steps(ApplyMethod::Reload, reason)
             });
         }
-        let mut applied = brought_to(&current, rendered);
+        let mut applied = updated_config(&current, rendered);
         for step in &plan.steps {
             if let Step::EditFile { name, .. } = step {
-                Arc::make_mut(&mut applied).files.read_again(name);
+                Arc::make_mut(&mut applied).files.mark_reloaded(name);
             }
         }
         let leaving = &self.pending_removals.backends;
@@ -74,14 +74,14 @@ impl Proxy {
                 .leaving_backends
                 .clone_from(leaving);
         }
-        let updated = Current {
-            known: Some(applied),
+        let updated = ActiveProcess {
+            applied: Some(applied),
             revision: Some(revision),
-            warming: current.warming.towards(rendered),
+            slow_starts: current.slow_starts.retarget(rendered),
             ..current.clone()
         };
-        if updated.known != current.known || updated.revision != current.revision || !is_on_disk {
-            self.note(&updated, revision, &text)?;
+        if updated.applied != current.applied || updated.revision != current.revision || !is_on_disk {
+            self.persist_state(&updated, revision, &text)?;
         }
         self.current.send_replace(Some(updated));
         Ok(plan)
@@ -91,8 +91,8 @@ impl Proxy {
     /// the desired state.
     pub(super) async fn run_steps(
         &mut self,
-        current: &Current,
-        rendered: &Rendered,
+        current: &ActiveProcess,
+        rendered: &RenderedConfig,
         steps: &[Step],
     ) -> Result<(), RuntimeError> {
         if steps.is_empty() {
@@ -100,7 +100,7 @@ impl Proxy {
         }
         let socket = RuntimeSocket::new(&current.socket);
         let mut session = socket.session().await?;
-        let pending_servers = newcomers::waiting(&mut session, steps, &self.pending_removals).await?;
+        let pending_servers = pending_servers::servers_to_hold(&mut session, steps, &self.pending_removals).await?;
         let (mut removed_servers, mut removed_backends) = (Vec::new(), BTreeSet::new());
         let root = self.inspector.files().maps_root();
         for step in steps {
@@ -108,7 +108,7 @@ impl Proxy {
                 && *state == AdminState::Ready
                 && pending_servers.contains(target)
             {
-                newcomers::hold_back(&mut session, target).await?;
+                pending_servers::hold_back(&mut session, target).await?;
             }
             run_step(&socket, &mut session, step, &root).await?;
             match step {
@@ -117,8 +117,8 @@ impl Proxy {
                 _ => {}
             }
         }
-        self.newcomers.expect(pending_servers);
-        let drain_timeout = |target: &Target| rendered.patience(target.backend());
+        self.pending_servers.track(pending_servers);
+        let drain_timeout = |target: &ServerRef| rendered.drain_timeout(target.backend());
         self.pending_removals
             .remove(&mut session, removed_servers, drain_timeout)
             .await?;
@@ -126,27 +126,27 @@ impl Proxy {
         if steps.iter().all(Step::is_immediate) {
             return Ok(());
         }
-        let after = Current {
-            known: Some(brought_to(current, rendered)),
+        let after = ActiveProcess {
+            applied: Some(updated_config(current, rendered)),
             ..current.clone()
         };
-        let deadline = Instant::now() + EFFECT_DEADLINE;
-        while let Some(command) = self.undone(&after, rendered, steps).await? {
+        let deadline = Instant::now() + EFFECT_TIMEOUT;
+        while let Some(command) = self.first_outstanding_change(&after, rendered, steps).await? {
             if Instant::now() >= deadline {
                 let message = "the command was accepted but had no effect".to_owned();
-                return Err(RuntimeError::Refused { command, words: message });
+                return Err(RuntimeError::Rejected { command, message });
             }
-            tokio::time::sleep(EFFECT_PAUSE).await;
+            tokio::time::sleep(EFFECT_POLL_INTERVAL).await;
         }
         Ok(())
     }
 
     /// Describes the first change that has not taken effect yet, if any. `after` is the process with `steps` recorded
     /// as applied.
-    async fn undone(
+    async fn first_outstanding_change(
         &self,
-        after: &Current,
-        rendered: &Rendered,
+        after: &ActiveProcess,
+        rendered: &RenderedConfig,
         steps: &[Step],
     ) -> Result<Option<String>, RuntimeError> {
         let replaced = steps.iter().filter_map(|step| match step {
@@ -154,24 +154,24 @@ impl Proxy {
             _ => None,
         });
         let replaced: Vec<_> = replaced.collect();
-        let runtime_state = running::read(after, rendered, self.inspector.files(), &replaced).await?;
+        let runtime_state = runtime_state::query(after, rendered, self.inspector.files(), &replaced).await?;
         let remaining = plan::plan(Some(&runtime_state), rendered);
         let mut outstanding = remaining.steps.iter().filter(|step| match step {
-            Step::RemoveServer(target) => !self.pending_removals.has(target),
+            Step::RemoveServer(target) => !self.pending_removals.contains(target),
             _ => true,
         });
         Ok(match (outstanding.next(), remaining.change) {
             (Some(step), _) => Some(step.to_string()),
-            (None, Change::Reload) => Some(remaining.reason),
+            (None, ApplyMethod::Reload) => Some(remaining.reason),
             (None, _) => None,
         })
     }
 }
 
-fn brought_to(current: &Current, rendered: &Rendered) -> Arc<Known> {
-    Arc::new(match &current.known {
-        Some(applied) => applied.brought_to(rendered),
-        None => Known::of(rendered),
+fn updated_config(current: &ActiveProcess, rendered: &RenderedConfig) -> Arc<AppliedConfig> {
+    Arc::new(match &current.applied {
+        Some(applied) => applied.updated_to(rendered),
+        None => AppliedConfig::new(rendered),
     })
 }
 
@@ -180,27 +180,27 @@ fn brought_to(current: &Current, rendered: &Rendered) -> Arc<Known> {
 /// That is the case if it differs from the running configuration only in values that the Runtime API validates
 /// individually, and in servers whose form and health check HAProxy has already accepted in the same or an equivalent
 /// backend.
-pub(super) fn is_sure_to_pass(current: &Current, rendered: &Rendered) -> bool {
-    current.known.as_ref().is_some_and(|applied| {
-        plan::difference(applied, rendered).is_none()
-            && plan::are_accepted(applied, rendered)
+pub(super) fn is_known_valid(current: &ActiveProcess, rendered: &RenderedConfig) -> bool {
+    current.applied.as_ref().is_some_and(|applied| {
+        plan::static_difference(applied, rendered).is_none()
+            && plan::backend_changes_are_valid(applied, rendered)
             && rendered.backends().iter().all(|backend| {
                 let is_new = !applied.servers.has_backend(&backend.name);
-                is_new || applied.checks.get(&backend.name) == backend.check.as_ref()
+                is_new || applied.checks.get(&backend.name) == backend.check_digest.as_ref()
             })
-            && applied.has_options_of(rendered)
-            && rendered.given().iter().all(|file| {
+            && applied.has_accepted_options_of(rendered)
+            && rendered.spec_files().iter().all(|file| {
                 // Changes to other files are covered by the reload signature.
                 let is_unchanged = applied.given.get(file.name()) == Some(&file.digest());
-                file.usage().is_none() || file.is_sure() || is_unchanged
+                file.usage().is_none() || file.is_known_valid() || is_unchanged
             })
             && rendered.backends().iter().all(|backend| {
-                let mut forms = backend.forms();
+                let mut forms = backend.options();
                 forms.all(|form| {
                     let mut others = rendered.backends().iter();
                     applied.servers.has_form(&backend.name, form)
                         || others.any(|other| {
-                            applied.servers.has_form(&other.name, form) && other.is_like(backend)
+                            applied.servers.has_form(&other.name, form) && other.accepts_same_servers(backend)
                         })
                 })
             })
@@ -229,21 +229,21 @@ async fn run_step(
         let entries = entries.iter();
         let entries = entries.map(|(key, value)| (key.as_str(), value.as_str()));
         return socket
-            .replace(&Patterns::of_map(map.id), entries.collect())
+            .replace_patterns(&PatternRef::for_map(map.id), entries.collect())
             .await;
     }
     if let Step::EditFile { name, edit } = step {
-        let relative_path = Path::new(GIVEN_DIR).join(name);
-        let Some(patterns) = socket.patterns(root, &relative_path).await? else {
-            return Err(RuntimeError::Refused {
+        let relative_path = Path::new(SPEC_FILES_DIR).join(name);
+        let Some(patterns) = socket.find_patterns(root, &relative_path).await? else {
+            return Err(RuntimeError::Rejected {
                 command: step.to_string(),
-                words: "the file is not loaded".to_owned(),
+                message: "the file is not loaded".to_owned(),
             });
         };
-        return socket.edit(&patterns, edit).await;
+        return socket.edit_patterns(&patterns, edit).await;
     }
-    for command in commands(&spelled_out(socket, root, step).await?)? {
-        session.tell(&command).await?;
+    for command in commands(&resolve_arguments(socket, root, step).await?)? {
+        session.execute(&command).await?;
     }
     Ok(())
 }
@@ -262,8 +262,8 @@ pub(super) fn commands(step: &Step) -> Result<Vec<Command>, RuntimeError> {
     commands
         .into_iter()
         .collect::<Result<_, _>>()
-        .map_err(|error| RuntimeError::Refused {
+        .map_err(|error| RuntimeError::Rejected {
             command: step.to_string(),
-            words: error.to_string(),
+            message: error.to_string(),
         })
 }

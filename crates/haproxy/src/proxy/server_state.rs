@@ -9,43 +9,43 @@ use futures_util::future::join_all;
 use hafleet_model::with_causes;
 
 use super::Proxy;
-use super::adopt::Current;
+use super::adopt::ActiveProcess;
 use super::runtime_apply::commands;
 use crate::files;
-use crate::plan::{Known, Step, Target};
-use crate::render::Rendered;
+use crate::plan::{AppliedConfig, Step, ServerRef};
+use crate::render::RenderedConfig;
 use crate::runtime::{RuntimeError, RuntimeSocket};
-use crate::state;
-use crate::warming::Warming;
+use crate::state_file;
+use crate::slow_start::SlowStarts;
 
 /// How long a reload waits for the host names of servers to resolve.
-const LOOK_UP: Duration = Duration::from_secs(2);
+const RESOLVE_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// The servers that still need the agent's attention after a reload.
 #[derive(Debug, Default)]
-pub(super) struct Carried {
+pub(super) struct CarriedState {
     /// The servers whose slow start continues ([`Proxy::advance_slow_starts`]).
-    pub(super) warming: Warming,
+    pub(super) slow_starts: SlowStarts,
     /// The servers that await their first health check ([`Proxy::admit_pending_servers`]).
-    pub(super) newcomers: Vec<Target>,
+    pub(super) pending_servers: Vec<ServerRef>,
 }
 
 impl Proxy {
     /// Writes the server state file from which the next process starts. On failure the reload proceeds, and servers
     /// start with a fresh state.
-    pub(super) async fn carry_state(&self, rendered: &Rendered) -> Carried {
-        let empty = Carried::default();
-        let current = self.inspector.alive();
+    pub(super) async fn save_server_state(&self, rendered: &RenderedConfig) -> CarriedState {
+        let empty = CarriedState::default();
+        let current = self.inspector.live_process();
         let (applied, socket, previous_slow_starts) = match current {
             Some(current) => (
-                current.known,
+                current.applied,
                 RuntimeSocket::new(&current.socket),
-                current.warming,
+                current.slow_starts,
             ),
-            None => match self.theirs().await {
+            None => match self.unmanaged_haproxy().await {
                 Some((text, socket)) => {
-                    let applied = Known::of(&Rendered::from_text(&text, ""));
-                    (Some(Arc::new(applied)), socket, Warming::default())
+                    let applied = AppliedConfig::new(&RenderedConfig::from_text(&text, ""));
+                    (Some(Arc::new(applied)), socket, SlowStarts::default())
                 }
                 None => return empty,
             },
@@ -56,9 +56,9 @@ impl Proxy {
         let (text, carried) = match socket.servers_state_file().await {
             Ok(reply) => {
                 let now = Instant::now();
-                let (text, slow_starts) = state::carry(&reply, &applied, rendered, &previous_slow_starts, now);
-                let (rows, pending_servers) = state::newcomers(&reply, &text, rendered);
-                (text + &rows, Carried { warming: slow_starts, newcomers: pending_servers })
+                let (text, slow_starts) = state_file::carry_over(&reply, &applied, rendered, &previous_slow_starts, now);
+                let (rows, pending_servers) = state_file::pending_server_rows(&reply, &text, rendered);
+                (text + &rows, CarriedState { slow_starts, pending_servers })
             }
             Err(error) => {
                 let error = with_causes(&error);
@@ -69,8 +69,8 @@ impl Proxy {
                 return empty;
             }
         };
-        let text = state::with_addresses(&text, &looked_up(state::named(&text)).await);
-        if let Err(error) = files::write(&self.inspector.files().state(), &text) {
+        let text = state_file::with_addresses(&text, &resolve_all(state_file::host_names(&text)).await);
+        if let Err(error) = files::write(&self.inspector.files().server_state_path(), &text) {
             tracing::warn!(error = %with_causes(&error), "failed to write the server state file; servers start with a fresh state");
             return empty;
         }
@@ -78,31 +78,31 @@ impl Proxy {
     }
 
     /// Updates the weights of the servers whose slow start the agent is continuing.
-    pub(super) async fn warm(&mut self) {
-        let Some(mut current) = self.inspector.alive() else {
+    pub(super) async fn advance_slow_starts(&mut self) {
+        let Some(mut current) = self.inspector.live_process() else {
             return;
         };
-        if current.warming.is_empty() {
+        if current.slow_starts.is_empty() {
             return;
         }
-        let weights = current.warming.advance(Instant::now());
+        let weights = current.slow_starts.advance(Instant::now());
         if let Err(error) = set_weights(&current, weights).await {
             // The next reconciliation sets their full weight.
             tracing::warn!(error = %with_causes(&error), "failed to continue slow starts");
-            current.warming = Warming::default();
+            current.slow_starts = SlowStarts::default();
         }
         self.current.send_replace(Some(current));
     }
 
     /// Empties the server state file, so that a later start does not load stale state.
-    pub(super) fn forget_state(&self) {
-        if let Err(error) = self.inspector.files().clear_state() {
+    pub(super) fn clear_server_state(&self) {
+        if let Err(error) = self.inspector.files().clear_server_state() {
             tracing::warn!(error = %with_causes(&error), "failed to clear the server state file");
         }
     }
 
     /// Applies to a new process the state that its configuration cannot express, such as drained servers.
-    pub(super) async fn settle(&mut self, rendered: &Rendered) {
+    pub(super) async fn reconcile_after_start(&mut self, rendered: &RenderedConfig) {
         let current = self.current.borrow().clone();
         let (Some(current), Ok(plan)) = (current, self.inspector.plan(rendered).await) else {
             return;
@@ -116,9 +116,9 @@ impl Proxy {
 
 /// Resolves `names` concurrently, listing IPv4 addresses first as HAProxy does. Names that fail or time out are
 /// omitted.
-async fn looked_up(names: BTreeSet<String>) -> BTreeMap<String, Vec<IpAddr>> {
+async fn resolve_all(names: BTreeSet<String>) -> BTreeMap<String, Vec<IpAddr>> {
     let lookups = names.into_iter().map(|name| async move {
-        let lookup = tokio::time::timeout(LOOK_UP, tokio::net::lookup_host((name.as_str(), 0)));
+        let lookup = tokio::time::timeout(RESOLVE_TIMEOUT, tokio::net::lookup_host((name.as_str(), 0)));
         let mut addresses: Vec<_> = lookup.await.ok()?.ok()?.map(|address| address.ip()).collect();
         addresses.sort_by_key(IpAddr::is_ipv6);
         Some((name, addresses))
@@ -126,12 +126,12 @@ async fn looked_up(names: BTreeSet<String>) -> BTreeMap<String, Vec<IpAddr>> {
     join_all(lookups).await.into_iter().flatten().collect()
 }
 
-async fn set_weights(current: &Current, weights: Vec<(Target, u16)>) -> Result<(), RuntimeError> {
+async fn set_weights(current: &ActiveProcess, weights: Vec<(ServerRef, u16)>) -> Result<(), RuntimeError> {
     let mut session = RuntimeSocket::new(&current.socket).session().await?;
     for (target, weight) in weights {
         let step = Step::SetWeight { target, weight };
         for command in commands(&step)? {
-            session.tell(&command).await?;
+            session.execute(&command).await?;
         }
     }
     Ok(())

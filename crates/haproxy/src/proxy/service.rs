@@ -11,30 +11,30 @@ use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use hafleet_model::spec::{Finding, Findings};
+use hafleet_model::spec::{Diagnostic, Diagnostics};
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::UnixStream;
 
-use super::adopt::Current;
-use super::prepare::Prepared;
-use super::replace::{CLOSE_DEADLINE, Next, words};
+use super::adopt::ActiveProcess;
+use super::prepare::PreparedHandover;
+use super::replace::{CLOSE_TIMEOUT, NextProcess, describe_handover};
 use super::{ApplyError, Inspector, Proxy, verify};
-use crate::handover::{self, ARMED, FirewallError, HandoverChoice, settle_time};
+use crate::handover::{self, ARM_TTL, FirewallError, HandoverChoice, settle_time};
 use crate::process::{
     ProcessId, ProcessMode, ServiceError, StartError, call_service, find_by_config, listening,
-    listening_inside, tell_master,
+    listening_in_namespace, reload_master,
 };
 use crate::runtime::RuntimeSocket;
 
 /// The timeout for each query while polling a master or worker.
-const ANSWER: Duration = Duration::from_millis(500);
+const QUERY_TIMEOUT: Duration = Duration::from_millis(500);
 
 /// The maximum size of a master's reply in bytes. The reply has one line per process.
 const MAX_REPLY: u64 = 64 * 1024;
 
 /// A request to the service manager.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum Ask {
+pub(super) enum ServiceAction {
     Start,
     Reload,
 }
@@ -43,40 +43,40 @@ impl Proxy {
     /// Starts or reloads the service with the new configuration. Returns a description of the handover.
     pub(super) async fn replace_by_service(
         &mut self,
-        next: &Next<'_>,
-        old: Option<Current>,
+        next: &NextProcess<'_>,
+        old: Option<ActiveProcess>,
     ) -> Result<Option<String>, ApplyError> {
         if !self.inspector.is_in_another_network() {
-            refuse_foreign_addresses(next)?;
+            reject_non_local_addresses(next)?;
         }
         let mut prepared = match &old {
             Some(old) => Some(self.prepare_handover(old, &next.text, None).await?),
             None => None,
         };
-        self.inspector.files().replace_config(&next.possible())?;
+        self.inspector.files().replace_config(&next.startup_text())?;
         let mut open_result = Ok(());
         if let (Some(prepared), Some(old)) = (&mut prepared, &old) {
             open_result = self.open_window(prepared, old).await;
         }
         let settings = self.inspector.settings();
         let action = match self.inspector.service_processes().is_empty() {
-            true => Ask::Start,
-            false => Ask::Reload,
+            true => ServiceAction::Start,
+            false => ServiceAction::Reload,
         };
         let may_migrate = matches!(
             settings.handover,
             HandoverChoice::Auto | HandoverChoice::Migrate
         );
-        if old.is_none() && action == Ask::Reload && may_migrate {
+        if old.is_none() && action == ServiceAction::Reload && may_migrate {
             // This HAProxy is being taken over and the service's handover method is unknown, so protect its queued
             // connections.
             let _ = handover::enable_migration();
         }
-        self.stopwatch.begin("have the service reload");
+        self.stopwatch.start("have the service reload");
         if let Some(old) = &old {
-            self.inspector.old_stats().expect(old).await;
+            self.inspector.old_stats().attach(old).await;
         }
-        let started = self.have_taken(action, &next.socket).await;
+        let started = self.trigger_and_wait(action, &next.socket).await;
         let mut close_result = Ok(());
         if let Some(prepared) = &mut prepared {
             close_result = prepared.close_window().await;
@@ -88,9 +88,9 @@ impl Proxy {
                 return Err(error.into());
             }
         };
-        self.stopwatch.begin("wait until it serves");
-        if let Err(error) = self.accept(next, process).await {
-            self.take_back(old.as_ref()).await;
+        self.stopwatch.start("wait until it serves");
+        if let Err(error) = self.verify_and_activate(next, process).await {
+            self.roll_back_service(old.as_ref()).await;
             return Err(error);
         }
         let Some((prepared, old)) = prepared.zip(old) else {
@@ -99,7 +99,7 @@ impl Proxy {
         if old.process != process {
             self.retire(old.process, old.generation);
         }
-        Ok(Some(words(
+        Ok(Some(describe_handover(
             &prepared,
             old.process,
             Ok(true),
@@ -110,14 +110,14 @@ impl Proxy {
     /// Holds or drops SYN packets during the service's reload, if the strategy requires it.
     async fn open_window(
         &self,
-        prepared: &mut Prepared,
-        old: &Current,
+        prepared: &mut PreparedHandover,
+        old: &ActiveProcess,
     ) -> Result<(), FirewallError> {
         let Some(window) = &mut prepared.window else {
             return Ok(());
         };
         let settings = self.inspector.settings();
-        let max_window = ARMED + CLOSE_DEADLINE + settings.start_timeout + settings.verify_timeout;
+        let max_window = ARM_TTL + CLOSE_TIMEOUT + settings.start_timeout + settings.verify_timeout;
         window.open(max_window).await?;
         let sockets = listening(old.process).unwrap_or_default();
         let addresses: Vec<SocketAddr> = sockets.iter().map(|socket| socket.address).collect();
@@ -126,35 +126,35 @@ impl Proxy {
     }
 
     /// Starts or reloads the service, and returns a description of the command used.
-    async fn ask_service(&self, action: Ask) -> Result<String, ServiceError> {
+    async fn trigger_service(&self, action: ServiceAction) -> Result<String, ServiceError> {
         let settings = self.inspector.settings();
         let command = match (action, &settings.process) {
             // In this mode, an external supervisor restarts HAProxy.
-            (Ask::Start, ProcessMode::Signal) => return Ok(String::new()),
-            (Ask::Reload, ProcessMode::Signal) => {
-                tell_master(&self.inspector.service_processes())?;
+            (ServiceAction::Start, ProcessMode::Signal) => return Ok(String::new()),
+            (ServiceAction::Reload, ProcessMode::Signal) => {
+                reload_master(&self.inspector.service_processes())?;
                 return Ok("SIGUSR2 to HAProxy's master".to_owned());
             }
-            (Ask::Start, process) => process.start(),
-            (Ask::Reload, process) => process.reload(),
+            (ServiceAction::Start, process) => process.start_command(),
+            (ServiceAction::Reload, process) => process.reload_command(),
         };
         call_service(&command, settings.start_timeout).await?;
         Ok(command.join(" "))
     }
 
     /// Triggers `action` and waits until a process responds on `socket`, the runtime socket of the new configuration.
-    pub(super) async fn have_taken(
+    pub(super) async fn trigger_and_wait(
         &self,
-        action: Ask,
+        action: ServiceAction,
         socket: &Path,
     ) -> Result<ProcessId, ServiceError> {
         let settings = self.inspector.settings();
         let failed_before = self.failed_reloads().await.unwrap_or(0);
-        let command = self.ask_service(action).await?;
+        let command = self.trigger_service(action).await?;
         let started_at = tokio::time::Instant::now();
         let deadline = started_at + settings.verify_timeout;
         loop {
-            if let Some(process) = self.inspector.answering(socket).await {
+            if let Some(process) = self.inspector.responding_process(socket).await {
                 return Ok(process);
             }
             let failed = self.failed_reloads().await;
@@ -168,7 +168,7 @@ impl Proxy {
                 if command.is_empty() {
                     return Err(ServiceError::NotStarted { waited });
                 }
-                return Err(ServiceError::NotTaken {
+                return Err(ServiceError::ConfigNotLoaded {
                     command,
                     waited,
                     master,
@@ -179,49 +179,49 @@ impl Proxy {
     }
 
     /// Verifies the process that loaded the new configuration, and records it as active.
-    async fn accept(&mut self, next: &Next<'_>, process: ProcessId) -> Result<(), ApplyError> {
+    async fn verify_and_activate(&mut self, next: &NextProcess<'_>, process: ProcessId) -> Result<(), ApplyError> {
         let timeout = self.inspector.settings().verify_timeout;
         // While a container's master re-executes itself, the link may point through an old process that then exits.
-        let link = || self.inspector.link(&next.socket);
-        verify::comes_to_serve(process, &next.socket, timeout, link).await?;
-        let current = next.current(process);
-        self.note_whole(next, &current)?;
+        let link = || self.inspector.link_container_socket(&next.socket);
+        verify::wait_until_serving(process, &next.socket, timeout, link).await?;
+        let current = next.to_active(process);
+        self.persist_full_config(next, &current)?;
         self.current.send_replace(Some(current));
         Ok(())
     }
 
     /// Restores the last good configuration and reloads the service with it.
-    async fn take_back(&mut self, old: Option<&Current>) {
+    async fn roll_back_service(&mut self, old: Option<&ActiveProcess>) {
         self.restore_file();
         let Some(old) = old else {
             return;
         };
         let settings = self.inspector.settings();
-        if let Err(error) = self.ask_service(Ask::Reload).await {
+        if let Err(error) = self.trigger_service(ServiceAction::Reload).await {
             tracing::error!(error = %with_causes(&error), "failed to reload the service with the last good configuration");
             return;
         }
         let deadline = tokio::time::Instant::now() + settings.verify_timeout;
         while tokio::time::Instant::now() < deadline {
-            let responder = self.inspector.answering(&old.socket).await;
+            let responder = self.inspector.responding_process(&old.socket).await;
             if responder.is_some_and(|process| process != old.process) {
                 break;
             }
             tokio::time::sleep(Duration::from_millis(20)).await;
         }
-        self.find_again().await;
+        self.refresh_service_process().await;
     }
 
     /// Detects an external restart or reload of the service. The active process is the one that was started with the
     /// configuration on disk and responds on its runtime socket.
-    pub(super) async fn find_again(&mut self) {
+    pub(super) async fn refresh_service_process(&mut self) {
         if !self.inspector.settings().process.is_service() {
             return;
         }
         let Some(current) = self.current.borrow().clone() else {
             return;
         };
-        let Some(process) = self.inspector.answering(&current.socket).await else {
+        let Some(process) = self.inspector.responding_process(&current.socket).await else {
             return;
         };
         if process == current.process {
@@ -235,22 +235,22 @@ impl Proxy {
         if current.process.is_alive() {
             self.retire(current.process, current.generation);
         }
-        self.current.send_replace(Some(current.goes_on_as(process)));
+        self.current.send_replace(Some(current.with_process(process)));
     }
 
     /// Returns the number of failed reloads since the last successful one (`show proc`), or `None` if the master CLI is
     /// unavailable.
     async fn failed_reloads(&self) -> Option<u32> {
         let path = self.inspector.settings().master_socket.as_ref()?;
-        let reply = tokio::time::timeout(ANSWER, ask_master(path)).await;
-        failed_reloads(&reply.ok()?.ok()?)
+        let reply = tokio::time::timeout(QUERY_TIMEOUT, query_master(path)).await;
+        parse_failed_reloads(&reply.ok()?.ok()?)
     }
 }
 
 impl Inspector {
     /// Returns the service's processes: the master and its current and old workers.
     pub(super) fn service_processes(&self) -> Vec<ProcessId> {
-        let may_be_inside = self.settings().process.may_be_inside();
+        let may_be_inside = self.settings().process.allows_container();
         let binary = self.binary();
         binary.map_or_else(Vec::new, |binary| {
             find_by_config(&binary.path, &self.files().config(), may_be_inside)
@@ -258,8 +258,8 @@ impl Inspector {
     }
 
     /// Returns the service's HAProxy if it runs in a container, with its own file system.
-    fn inside(&self) -> Option<ProcessId> {
-        let may_be_inside = self.settings().process.may_be_inside();
+    fn container_process(&self) -> Option<ProcessId> {
+        let may_be_inside = self.settings().process.allows_container();
         let processes = may_be_inside.then(|| self.service_processes());
         // The first process is the master, whose root is the container's root.
         let mut processes = processes?.into_iter();
@@ -268,60 +268,60 @@ impl Inspector {
 
     /// Returns the process, if any, that has taken over the listeners of `current` with a configuration that was
     /// written externally.
-    pub(super) fn serves_otherwise(&self, current: &Current) -> Option<ProcessId> {
+    pub(super) fn external_replacement(&self, current: &ActiveProcess) -> Option<ProcessId> {
         if !self.settings().process.is_service() || current.sockets.is_empty() {
             return None;
         }
         let mut others = self.service_processes().into_iter();
         others.find(|process| {
-            let addresses = listening_inside(process.pid);
+            let addresses = listening_in_namespace(process.pid);
             let mut sockets = current.sockets.iter();
             *process != current.process && sockets.all(|socket| addresses.contains(&socket.address))
         })
     }
 
     /// Translates `path` in HAProxy's file system to a path that this process can open.
-    pub(super) fn seen(&self, path: &Path) -> PathBuf {
-        match self.inside() {
-            Some(process) => process.sees(path),
+    pub(super) fn host_path(&self, path: &Path) -> PathBuf {
+        match self.container_process() {
+            Some(process) => process.host_path(path),
             None => path.to_owned(),
         }
     }
 
     /// Returns whether HAProxy runs in a different network namespace.
     pub(super) fn is_in_another_network(&self) -> bool {
-        self.inside().is_some_and(|process| !process.shares("net"))
+        self.container_process().is_some_and(|process| !process.shares("net"))
     }
 
     /// Links `socket` on the host to the runtime socket inside the container. The link is refreshed because the
     /// container may have been replaced.
-    fn link(&self, socket: &Path) {
-        let Some(process) = self.inside() else {
+    fn link_container_socket(&self, socket: &Path) {
+        let Some(process) = self.container_process() else {
             return;
         };
-        let target = process.sees(socket);
+        let target = process.host_path(socket);
         if std::fs::read_link(socket).is_ok_and(|existing| existing == target) {
             return;
         }
         let _ = file::remove(socket);
-        if let Err(error) = file::point_to(&target, socket) {
+        if let Err(error) = file::create_symlink(&target, socket) {
             tracing::warn!(%error, path = %socket.display(), "failed to link to HAProxy's runtime socket in its container");
         }
     }
 
     /// Returns the process that responds on `socket`, if it was started with hafleet's configuration.
-    async fn answering(&self, socket: &std::path::Path) -> Option<ProcessId> {
-        self.link(socket);
-        let client = RuntimeSocket::new(socket).with_deadline(ANSWER);
+    async fn responding_process(&self, socket: &std::path::Path) -> Option<ProcessId> {
+        self.link_container_socket(socket);
+        let client = RuntimeSocket::new(socket).with_timeout(QUERY_TIMEOUT);
         let info = client.info().await.ok().filter(|info| !info.is_stopping)?;
         let processes = self.service_processes();
         processes.into_iter()
-            .find(|process| process.own_id() == info.pid)
+            .find(|process| process.namespace_pid() == info.pid)
     }
 }
 
 /// Runs `show proc`. Unlike a worker, the master keeps the connection open until the client shuts down its write side.
-async fn ask_master(path: &Path) -> io::Result<String> {
+async fn query_master(path: &Path) -> io::Result<String> {
     let mut stream = UnixStream::connect(path).await?;
     stream.write_all(b"show proc\n").await?;
     stream.shutdown().await?;
@@ -332,7 +332,7 @@ async fn ask_master(path: &Path) -> io::Result<String> {
 
 /// Rejects listeners on addresses that this machine does not have. If the service uses `-sf`, a failed bind pauses the
 /// active process for about 2 s.
-fn refuse_foreign_addresses(next: &Next<'_>) -> Result<(), StartError> {
+fn reject_non_local_addresses(next: &NextProcess<'_>) -> Result<(), StartError> {
     let diagnostics = next.rendered.listeners().iter().filter_map(|listener| {
         let address = listener.address?;
         let error = std::net::TcpListener::bind((address, 0)).err()?;
@@ -341,17 +341,17 @@ fn refuse_foreign_addresses(next: &Next<'_>) -> Result<(), StartError> {
             .origin_of_listener(listener)
             .unwrap_or_default();
         let message = format!("cannot listen on {address}: {error}");
-        Some(Finding::new(path, message))
+        Some(Diagnostic::new(path, message))
     });
     let diagnostics: Vec<_> = diagnostics.collect();
     if diagnostics.is_empty() {
         return Ok(());
     }
-    Err(StartError::Refused(Findings(diagnostics)))
+    Err(StartError::Rejected(Diagnostics(diagnostics)))
 }
 
 /// Parses `[failed: N]` in the master's line (Management Guide, section 9.4.1). A line without it means 0.
-fn failed_reloads(reply: &str) -> Option<u32> {
+fn parse_failed_reloads(reply: &str) -> Option<u32> {
     let mut lines = reply.lines();
     let master = lines.find(|line| line.split_whitespace().nth(1) == Some("master"))?;
     let Some((_, rest)) = master.split_once("[failed:") else {
@@ -369,8 +369,8 @@ mod tests {
         let reply = "#<PID>          <type>          <reloads>       <uptime>        <version>\n\
                      1162            master          5 [failed: 1]   0d00h02m07s     2.6.12\n\
                      # workers\n1271            worker          1               0d00h00m00s     2.6.12\n";
-        assert_eq!(failed_reloads(reply), Some(1));
-        assert_eq!(failed_reloads(&reply.replace(" [failed: 1]", "")), Some(0));
-        assert_eq!(failed_reloads("Unknown command\n"), None);
+        assert_eq!(parse_failed_reloads(reply), Some(1));
+        assert_eq!(parse_failed_reloads(&reply.replace(" [failed: 1]", "")), Some(0));
+        assert_eq!(parse_failed_reloads("Unknown command\n"), None);
     }
 }

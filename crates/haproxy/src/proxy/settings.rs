@@ -83,7 +83,7 @@ impl Settings {
     /// Returns the first problem found.
     pub fn validate(&self) -> Result<(), OpenError> {
         files::check_runtime_dir(&self.runtime_dir)?;
-        if let Some(fault) = self.process.fault() {
+        if let Some(fault) = self.process.validation_error() {
             let mode = self.process.as_str();
             return Err(OpenError::Process { mode, fault });
         }
@@ -96,7 +96,7 @@ impl Settings {
         }
         if self.settle > MAX_SETTLE {
             return Err(OpenError::SettleTooLong {
-                asked: self.settle,
+                configured: self.settle,
                 limit: MAX_SETTLE,
             });
         }

@@ -11,7 +11,7 @@ use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
-use crate::process::{ListeningSocket, ProcessId, first_closed, listening_or};
+use crate::process::{ListeningSocket, ProcessId, first_closed, listening_or_expected};
 use crate::render::Listener;
 use crate::runtime::{Info, RuntimeError, RuntimeSocket};
 
@@ -19,21 +19,21 @@ use crate::runtime::{Info, RuntimeError, RuntimeSocket};
 #[derive(Debug, thiserror::Error)]
 pub enum VerifyError {
     #[error("process {0} exited")]
-    Ended(u32),
+    Exited(u32),
     #[error("process {pid} does not respond on its runtime socket")]
-    Silent {
+    Unresponsive {
         pid: u32,
         source: RuntimeError,
     },
     /// A different process responds on the runtime socket.
     #[error("process {found} responds on the runtime socket of process {expected}")]
-    Another {
+    WrongProcess {
         expected: u32,
         found: u32,
     },
     /// A listener was closed or disabled.
     #[error("process {pid} is no longer listening on {address}")]
-    Closed {
+    ListenerClosed {
         pid: u32,
         address: SocketAddr,
     },
@@ -41,41 +41,41 @@ pub enum VerifyError {
 
 /// Returns the listening sockets of `process`, which has just started serving. The configured `listeners` are the
 /// fallback if the process cannot be inspected.
-pub(super) fn sockets(process: ProcessId, listeners: &[Listener]) -> Arc<[ListeningSocket]> {
-    listening_or(process, |address| {
+pub(super) fn listening_sockets(process: ProcessId, listeners: &[Listener]) -> Arc<[ListeningSocket]> {
+    listening_or_expected(process, |address| {
         let mut listeners = listeners.iter();
-        listeners.any(|listener| listener.is_at(address))
+        listeners.any(|listener| listener.is_bound_to(address))
     })
     .into()
 }
 
 /// Checks once that `process` responds on `socket` and that `sockets` are still listening.
-pub(super) async fn serves(
+pub(super) async fn check_serving(
     process: ProcessId,
     socket: &Path,
     sockets: &[ListeningSocket],
 ) -> Result<Info, VerifyError> {
     let pid = process.pid;
     if !process.is_alive() {
-        return Err(VerifyError::Ended(pid));
+        return Err(VerifyError::Exited(pid));
     }
     let info = RuntimeSocket::new(socket).info().await;
-    let info = info.map_err(|source| VerifyError::Silent { pid, source })?;
-    if info.pid != process.own_id() {
-        return Err(VerifyError::Another {
+    let info = info.map_err(|source| VerifyError::Unresponsive { pid, source })?;
+    if info.pid != process.namespace_pid() {
+        return Err(VerifyError::WrongProcess {
             expected: pid,
             found: info.pid,
         });
     }
     match first_closed(sockets) {
-        Some(ListeningSocket { address, .. }) => Err(VerifyError::Closed { pid, address }),
+        Some(ListeningSocket { address, .. }) => Err(VerifyError::ListenerClosed { pid, address }),
         None => Ok(info),
     }
 }
 
 /// Polls until `process` is serving, and returns the last error if `timeout` expires. `find_socket` is called before
 /// each retry.
-pub(super) async fn comes_to_serve(
+pub(super) async fn wait_until_serving(
     process: ProcessId,
     socket: &Path,
     timeout: Duration,
@@ -83,9 +83,9 @@ pub(super) async fn comes_to_serve(
 ) -> Result<(), VerifyError> {
     let deadline = tokio::time::Instant::now() + timeout;
     loop {
-        match serves(process, socket, &[]).await {
+        match check_serving(process, socket, &[]).await {
             Ok(_) => return Ok(()),
-            Err(error @ VerifyError::Ended(_)) => return Err(error),
+            Err(error @ VerifyError::Exited(_)) => return Err(error),
             Err(error) if tokio::time::Instant::now() >= deadline => return Err(error),
             Err(_) => tokio::time::sleep(Duration::from_millis(10)).await,
         }

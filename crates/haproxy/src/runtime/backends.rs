@@ -11,7 +11,7 @@ impl RuntimeSocket {
     /// # Errors
     /// Fails if the query fails.
     pub async fn backends(&self) -> Result<BTreeSet<String>, RuntimeError> {
-        let reply = self.ask(&Command::fixed("show backend")).await?;
+        let reply = self.query(&Command::from_static("show backend")).await?;
         let names = reply.lines().filter(|line| !line.starts_with('#'));
         let names = names.filter(|line| !line.is_empty());
         Ok(names.map(str::to_owned).collect())
@@ -28,7 +28,7 @@ impl RuntimeSocket {
         for name in &backends {
             // The reply can include messages about other backends, so it does not show whether this deletion succeeded.
             let delete = command(Command::new(&["del", "backend", name]))?;
-            self.ask(&delete).await?;
+            self.query(&delete).await?;
         }
         let existing = self.backends().await?;
         Ok(&backends & &existing)

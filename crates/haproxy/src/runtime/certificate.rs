@@ -25,19 +25,19 @@ impl RuntimeSocket {
     /// # Errors
     /// Fails if a query fails.
     pub async fn served_certificates(&self) -> Result<Vec<ServedCertificate>, RuntimeError> {
-        let reply = self.ask(&Command::fixed("show ssl cert")).await?;
+        let reply = self.query(&Command::from_static("show ssl cert")).await?;
         let mut session = self.session().await?;
         let mut served = Vec::new();
-        for file in loaded(&reply) {
+        for file in loaded_files(&reply) {
             let Ok(command) = command(&["show", "ssl", "cert", file]) else {
                 continue;
             };
-            let reply = session.ask(&command).await?;
+            let reply = session.query(&command).await?;
             served.push(ServedCertificate {
                 file: file.to_owned(),
-                not_before: value(&reply, "notBefore:"),
-                not_after: value(&reply, "notAfter:"),
-                names: names(&reply),
+                not_before: field_value(&reply, "notBefore:"),
+                not_after: field_value(&reply, "notAfter:"),
+                names: host_names(&reply),
             });
         }
         Ok(served)
@@ -48,7 +48,7 @@ impl RuntimeSocket {
     ///
     /// # Errors
     /// Fails if a query fails.
-    pub async fn certificates(
+    pub async fn certificate_fingerprints(
         &self,
         paths: &[&str],
     ) -> Result<BTreeMap<String, Option<String>>, RuntimeError> {
@@ -59,18 +59,18 @@ impl RuntimeSocket {
         let mut session = self.session().await?;
         for path in paths {
             if let Ok(command) = command(&["show", "ssl", "cert", path]) {
-                let reply = session.ask(&command).await?;
-                fingerprints.insert((*path).to_owned(), value(&reply, "SHA1 FingerPrint:"));
+                let reply = session.query(&command).await?;
+                fingerprints.insert((*path).to_owned(), field_value(&reply, "SHA1 FingerPrint:"));
             }
         }
         Ok(fingerprints)
     }
 
     /// Returns the paths of the loaded CA files (`show ssl ca-file`).
-    pub(crate) async fn authorities(&self) -> Result<Vec<String>, RuntimeError> {
-        let reply = self.ask(&Command::fixed("show ssl ca-file")).await?;
+    pub(crate) async fn ca_files(&self) -> Result<Vec<String>, RuntimeError> {
+        let reply = self.query(&Command::from_static("show ssl ca-file")).await?;
         let lines =
-            loaded(&reply).map(|line| line.rsplit_once(" - ").map_or(line, |(path, _)| path));
+            loaded_files(&reply).map(|line| line.rsplit_once(" - ").map_or(line, |(path, _)| path));
         Ok(lines.map(str::to_owned).collect())
     }
 
@@ -87,23 +87,23 @@ impl RuntimeSocket {
     ) -> Result<(), RuntimeError> {
         let set = command(&["set", "ssl", "cert", path])?;
         let commit = command(&["commit", "ssl", "cert", path])?;
-        let result = match self.answered(&set, Some(pem.expose().trim_end())).await {
-            Ok(reply) if reply.contains("Transaction ") => self.expect(&commit, "Success!").await,
-            Ok(reply) => Err(refused(&set, &reply)),
+        let result = match self.query_with_payload(&set, Some(pem.expose().trim_end())).await {
+            Ok(reply) if reply.contains("Transaction ") => self.execute_expecting(&commit, "Success!").await,
+            Ok(reply) => Err(rejected(&set, &reply)),
             Err(error) => Err(error),
         };
         if result.is_err() {
             // An open transaction would block the next one. The abort fails harmlessly if there is none.
             let abort = command(&["abort", "ssl", "cert", path])?;
-            let _ = self.ask(&abort).await;
+            let _ = self.query(&abort).await;
         }
         result
     }
 
     /// Returns the paths of the loaded certificate lists (`show ssl crt-list`).
     pub(crate) async fn certificate_lists(&self) -> Result<Vec<String>, RuntimeError> {
-        let reply = self.ask(&Command::fixed("show ssl crt-list")).await?;
-        Ok(listed(&reply))
+        let reply = self.query(&Command::from_static("show ssl crt-list")).await?;
+        Ok(listed_paths(&reply))
     }
 
     /// Returns the certificate files in `list`, or `None` if `list` is not a valid command argument.
@@ -114,7 +114,7 @@ impl RuntimeSocket {
         let Ok(show) = command(&["show", "ssl", "crt-list", list]) else {
             return Ok(None);
         };
-        Ok(Some(listed(&self.ask(&show).await?)))
+        Ok(Some(listed_paths(&self.query(&show).await?)))
     }
 
     /// Loads `pem` under the name `path` and appends it to `list`. Fails like [`Self::replace_certificate`].
@@ -125,10 +125,10 @@ impl RuntimeSocket {
         pem: &Confidential,
     ) -> Result<(), RuntimeError> {
         // The certificate may already exist for another list. If it could not be created, the next command fails.
-        self.ask(&command(&["new", "ssl", "cert", path])?).await?;
+        self.query(&command(&["new", "ssl", "cert", path])?).await?;
         self.replace_certificate(path, pem).await?;
         let add = command(&["add", "ssl", "crt-list", list, path])?;
-        self.expect(&add, "Success!").await
+        self.execute_expecting(&add, "Success!").await
     }
 
     /// Removes the certificate `path` from `list`, and unloads it if it is no longer used.
@@ -138,44 +138,44 @@ impl RuntimeSocket {
         path: &str,
     ) -> Result<(), RuntimeError> {
         let remove = command(&["del", "ssl", "crt-list", list, path])?;
-        self.expect(&remove, "deleted in crtlist").await?;
+        self.execute_expecting(&remove, "deleted in crtlist").await?;
         // HAProxy rejects this while another bind uses the certificate.
         let unload = command(&["del", "ssl", "cert", path])?;
-        self.ask(&unload).await.map(drop)
+        self.query(&unload).await.map(drop)
     }
 
     /// Runs `command`, which succeeds only if the reply contains `confirmation`.
-    async fn expect(&self, command: &Command, confirmation: &str) -> Result<(), RuntimeError> {
-        let reply = self.ask(command).await?;
+    async fn execute_expecting(&self, command: &Command, confirmation: &str) -> Result<(), RuntimeError> {
+        let reply = self.query(command).await?;
         match reply.contains(confirmation) {
             true => Ok(()),
-            false => Err(refused(command, &reply)),
+            false => Err(rejected(command, &reply)),
         }
     }
 }
 
 /// Returns the value that follows the label `name` in a certificate's details.
-fn value(reply: &str, name: &str) -> Option<String> {
+fn field_value(reply: &str, name: &str) -> Option<String> {
     let value = |line: &str| line.strip_prefix(name).map(|value| value.trim().to_owned());
     reply.lines().find_map(value)
 }
 
 /// Extracts the host names from a certificate's details.
-fn names(reply: &str) -> Vec<String> {
-    let alternative = value(reply, "Subject Alternative Name:").unwrap_or_default();
+fn host_names(reply: &str) -> Vec<String> {
+    let alternative = field_value(reply, "Subject Alternative Name:").unwrap_or_default();
     let alternative = alternative.split(", ");
     let names = alternative.filter_map(|name| name.trim_end_matches(',').strip_prefix("DNS:"));
     let names: Vec<_> = names.map(str::to_owned).collect();
     if !names.is_empty() {
         return names;
     }
-    let subject = value(reply, "Subject:").unwrap_or_default();
+    let subject = field_value(reply, "Subject:").unwrap_or_default();
     let common = subject.split('/').find_map(|part| part.strip_prefix("CN="));
     common.into_iter().map(str::to_owned).collect()
 }
 
 /// Returns the files listed in `reply`, excluding those of open transactions.
-fn loaded(reply: &str) -> impl Iterator<Item = &str> {
+fn loaded_files(reply: &str) -> impl Iterator<Item = &str> {
     let lines = reply.lines().skip_while(|line| *line != "# filename");
     lines
         .skip(1)
@@ -183,23 +183,23 @@ fn loaded(reply: &str) -> impl Iterator<Item = &str> {
 }
 
 /// Returns the first word of each line of `reply`, skipping comments.
-fn listed(reply: &str) -> Vec<String> {
+fn listed_paths(reply: &str) -> Vec<String> {
     let lines = reply.lines().filter(|line| !line.starts_with('#'));
     let words = lines.filter_map(|line| line.split_whitespace().next());
     words.map(str::to_owned).collect()
 }
 
 fn command(args: &[&str]) -> Result<Command, RuntimeError> {
-    Command::new(args).map_err(|error: CommandError| RuntimeError::Refused {
+    Command::new(args).map_err(|error: CommandError| RuntimeError::Rejected {
         command: args[..args.len().min(3)].join(" "),
-        words: error.to_string(),
+        message: error.to_string(),
     })
 }
 
-fn refused(command: &Command, message: &str) -> RuntimeError {
-    RuntimeError::Refused {
+fn rejected(command: &Command, message: &str) -> RuntimeError {
+    RuntimeError::Rejected {
         command: command.to_string(),
-        words: one_line(message),
+        message: one_line(message),
     }
 }
 
@@ -210,15 +210,15 @@ mod tests {
     #[test]
     fn parses_certificate_details_and_file_list() {
         let reply = "Filename: /a.pem\nStatus: Used\nSerial: 36E6\nSHA1 FingerPrint: DCDD2B\nSubject: /CN=one\n";
-        assert_eq!(value(reply, "SHA1 FingerPrint:").as_deref(), Some("DCDD2B"));
-        assert_eq!(names(reply), ["one"]);
+        assert_eq!(field_value(reply, "SHA1 FingerPrint:").as_deref(), Some("DCDD2B"));
+        assert_eq!(host_names(reply), ["one"]);
         let with_sans =
             "Subject Alternative Name: DNS:a.example, DNS:*.b.example, \nSubject: /C=NL/CN=one\n";
-        assert_eq!(names(with_sans), ["a.example", "*.b.example"]);
+        assert_eq!(host_names(with_sans), ["a.example", "*.b.example"]);
         let not_found = "Can't display the certificate: Not found or the certificate is a bundle!";
-        assert_eq!(value(not_found, "SHA1 FingerPrint:"), None);
+        assert_eq!(field_value(not_found, "SHA1 FingerPrint:"), None);
         let list = "# transaction\n*/c.pem\n# filename\n/a.pem\n/b.pem\n\n";
-        assert_eq!(loaded(list).collect::<Vec<_>>(), ["/a.pem", "/b.pem"]);
-        assert_eq!(loaded("Unknown command: 'ssl'\n").count(), 0);
+        assert_eq!(loaded_files(list).collect::<Vec<_>>(), ["/a.pem", "/b.pem"]);
+        assert_eq!(loaded_files("Unknown command: 'ssl'\n").count(), 0);
     }
 }

@@ -2,7 +2,7 @@
 
 use std::fmt;
 
-use hafleet_statistics::Figures;
+use hafleet_statistics::TrafficTotals;
 
 /// An argument that could terminate the command or start another one.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
@@ -59,7 +59,7 @@ impl Command {
     }
 
     /// Joins `commands` into one line, which HAProxy executes in order.
-    pub(crate) fn in_turn(commands: &[Self]) -> Self {
+    pub(crate) fn batch(commands: &[Self]) -> Self {
         let commands: Vec<_> = commands.iter().map(|command| command.0.as_str()).collect();
         Self(commands.join(";"))
     }
@@ -70,25 +70,25 @@ impl Command {
     }
 
     /// Creates a command from trusted static text.
-    pub(crate) fn fixed(text: &'static str) -> Self {
+    pub(crate) fn from_static(text: &'static str) -> Self {
         Self(text.to_owned())
     }
 
     /// Appends a row type mask to a `show stat` command and selects all servers.
-    pub(crate) fn masked(text: &'static str, mask: u8) -> Self {
+    pub(crate) fn with_type_mask(text: &'static str, mask: u8) -> Self {
         Self(format!("{text} {mask} -1"))
     }
 
-    /// Creates the `show stat` command for the rows from which [`Figures`] are computed.
-    pub(crate) fn figures() -> Self {
-        let mask = Figures::KINDS.iter().map(|kind| kind.mask()).sum();
-        Self::masked("show stat -1", mask)
+    /// Creates the `show stat` command for the rows from which [`TrafficTotals`] are computed.
+    pub(crate) fn show_traffic() -> Self {
+        let mask = TrafficTotals::KINDS.iter().map(|kind| kind.mask()).sum();
+        Self::with_type_mask("show stat -1", mask)
     }
 }
 
 impl Command {
     /// Creates the `show stat` command for the servers of the backend whose `iid` is `id`.
-    pub(crate) fn servers_of(id: u64) -> Self {
+    pub(crate) fn show_server_stat(id: u64) -> Self {
         Self(format!("show stat {id} 4 -1"))
     }
 }

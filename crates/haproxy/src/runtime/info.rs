@@ -30,7 +30,7 @@ impl Info {
     }
 
     /// Returns the global `maxconn` if it was lowered at runtime below its startup value.
-    pub(crate) fn lowered_limit(&self) -> Option<u64> {
+    pub(crate) fn lowered_maxconn(&self) -> Option<u64> {
         let hard: u64 = self.field("Hard_maxconn")?.parse().ok()?;
         Some(self.max_connections).filter(|current| *current < hard)
     }

@@ -2,7 +2,7 @@
 
 use std::path::PathBuf;
 
-use super::{Command, RuntimeError, RuntimeSocket, garbled};
+use super::{Command, RuntimeError, RuntimeSocket, malformed};
 
 /// A map that a process has loaded.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -21,9 +21,9 @@ impl RuntimeSocket {
     /// # Errors
     /// Fails if the query fails or the reply is malformed.
     pub async fn maps(&self) -> Result<Vec<LoadedMap>, RuntimeError> {
-        let command = Command::fixed("show map");
-        let reply = self.ask(&command).await?;
-        parse_list(&reply).map_err(garbled(&command))
+        let command = Command::from_static("show map");
+        let reply = self.query(&command).await?;
+        parse_list(&reply).map_err(malformed(&command))
     }
 
     /// Returns the entries of map `id` in HAProxy's order (`show map #ID`).
@@ -32,15 +32,15 @@ impl RuntimeSocket {
     /// Fails if the query fails or the reply is malformed.
     pub async fn map(&self, id: u32) -> Result<Vec<MapEntry>, RuntimeError> {
         let command = command(&["show", "map", &format!("#{id}")])?;
-        let reply = self.ask(&command).await?;
-        parse_entries(&reply).map_err(garbled(&command))
+        let reply = self.query(&command).await?;
+        parse_entries(&reply).map_err(malformed(&command))
     }
 }
 
 fn command(args: &[&str]) -> Result<Command, RuntimeError> {
-    Command::new(args).map_err(|error| RuntimeError::Refused {
+    Command::new(args).map_err(|error| RuntimeError::Rejected {
         command: args[0].to_owned(),
-        words: error.to_string(),
+        message: error.to_string(),
     })
 }
 

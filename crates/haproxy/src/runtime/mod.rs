@@ -6,14 +6,14 @@
 mod backends;
 mod certificate;
 mod command;
-mod counts;
+mod rate_tables;
 mod info;
 mod maps;
 mod patterns;
 mod servers;
 mod session;
 mod tables;
-mod ways;
+mod locator;
 
 use std::fmt;
 use std::io;
@@ -21,20 +21,20 @@ use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use hafleet_statistics::{Figures, Statistics};
+use hafleet_statistics::{TrafficTotals, Statistics};
 use tokio::io::{AsyncRead, AsyncReadExt as _, AsyncWrite, AsyncWriteExt as _};
 use tokio::net::{TcpStream, UnixStream};
 
 pub use certificate::ServedCertificate;
 pub use command::{Command, CommandError};
-pub use counts::{Clients, keep_most};
+pub use rate_tables::{ClientRates, keep_busiest};
 pub use info::Info;
 pub use maps::{LoadedMap, MapEntry};
-pub(crate) use patterns::Patterns;
+pub(crate) use patterns::PatternRef;
 pub(crate) use servers::admin_state;
 pub use servers::{AdminState, ServerState, ServersState};
 pub use session::Session;
-pub(crate) use ways::{Ways, answering, is_own};
+pub(crate) use locator::{SocketLocator, first_responsive, is_local_address};
 
 /// A failure to run a Runtime API command.
 #[derive(Debug, thiserror::Error)]
@@ -72,30 +72,30 @@ pub enum RuntimeError {
         limit: usize,
     },
     /// HAProxy rejected the command. Retrying it on the same process does not help.
-    #[error("HAProxy rejected {command:?}: {words}")]
-    Refused {
+    #[error("HAProxy rejected {command:?}: {message}")]
+    Rejected {
         command: String,
         /// HAProxy's error message.
-        words: String,
+        message: String,
     },
     /// The reply does not have the documented format.
-    #[error("malformed response to {command:?}: {what}")]
-    Garbled {
+    #[error("malformed response to {command:?}: {reason}")]
+    Malformed {
         command: String,
-        what: String,
+        reason: String,
     },
 }
 
 /// The initial capacity of the reply buffer in bytes, which is enough for most replies.
-const ORDINARY_REPLY: usize = 2 * 1024;
+const INITIAL_REPLY_CAPACITY: usize = 2 * 1024;
 
 /// The kind of listener behind a runtime socket.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum Listens {
+enum SocketKind {
     /// A worker process on a UNIX socket.
-    Process,
+    Unix,
     /// A worker process on a TCP socket.
-    OnTcp(SocketAddr),
+    Tcp(SocketAddr),
     /// The master CLI (`-S`), which forwards commands to a worker (Management Guide, section 9.4).
     Master,
 }
@@ -112,9 +112,9 @@ fn boxed(stream: impl Stream + 'static) -> Box<dyn Stream> {
 /// A client for one runtime socket. It is cheap to clone, and each command opens its own connection.
 #[derive(Debug, Clone)]
 pub struct RuntimeSocket {
-    listens: Listens,
+    kind: SocketKind,
     path: PathBuf,
-    deadline: Duration,
+    timeout: Duration,
     max_reply: usize,
 }
 
@@ -125,32 +125,32 @@ impl RuntimeSocket {
     /// Creates a client for the UNIX socket at `path`, with a timeout of 5 s per command.
     pub fn new(path: impl Into<PathBuf>) -> Self {
         Self {
-            listens: Listens::Process,
+            kind: SocketKind::Unix,
             path: path.into(),
-            deadline: Duration::from_secs(5),
+            timeout: Duration::from_secs(5),
             max_reply: Self::MAX_REPLY,
         }
     }
 
-    fn on_tcp(address: SocketAddr) -> Self {
+    fn tcp(address: SocketAddr) -> Self {
         Self {
-            listens: Listens::OnTcp(address),
+            kind: SocketKind::Tcp(address),
             ..Self::new(address.to_string())
         }
     }
 
     /// Creates a client that reaches the active worker through the master CLI at `path`. It does not support sessions.
-    fn of_master(path: impl Into<PathBuf>) -> Self {
+    fn via_master(path: impl Into<PathBuf>) -> Self {
         Self {
-            listens: Listens::Master,
+            kind: SocketKind::Master,
             ..Self::new(path)
         }
     }
 
     /// Sets the timeout per command.
     #[must_use]
-    pub fn with_deadline(self, timeout: Duration) -> Self {
-        Self { deadline: timeout, ..self }
+    pub fn with_timeout(self, timeout: Duration) -> Self {
+        Self { timeout, ..self }
     }
 
     /// Sets the maximum reply size in bytes.
@@ -169,28 +169,28 @@ impl RuntimeSocket {
     ///
     /// # Errors
     /// Fails if the reply is incomplete, or if the command is unknown or not permitted.
-    pub async fn ask(&self, command: &Command) -> Result<String, RuntimeError> {
-        self.answered(command, None).await
+    pub async fn query(&self, command: &Command) -> Result<String, RuntimeError> {
+        self.query_with_payload(command, None).await
     }
 
     /// Like [`Self::query`], with an optional payload (`<<`, Management Guide, section 9.3). The payload must not
     /// contain an empty line or end with a newline.
-    async fn answered(
+    async fn query_with_payload(
         &self,
         command: &Command,
         payload: Option<&str>,
     ) -> Result<String, RuntimeError> {
-        let mut reply = tokio::time::timeout(self.deadline, self.exchange(command, payload))
+        let mut reply = tokio::time::timeout(self.timeout, self.exchange(command, payload))
             .await
             .map_err(|_| RuntimeError::TimedOut {
                 socket: self.path.clone(),
                 command: command.to_string(),
-                deadline: self.deadline,
+                deadline: self.timeout,
             })??;
-        if let Some(message) = refusal(&reply) {
-            return Err(RuntimeError::Refused {
+        if let Some(message) = rejection_message(&reply) {
+            return Err(RuntimeError::Rejected {
                 command: command.to_string(),
-                words: message,
+                message,
             });
         }
         reply.truncate(reply.trim_end_matches('\n').len());
@@ -201,9 +201,9 @@ impl RuntimeSocket {
     ///
     /// # Errors
     /// Fails like [`Self::query`], and also if HAProxy rejects the command.
-    pub async fn tell(&self, command: &Command) -> Result<(), RuntimeError> {
-        let reply = self.ask(command).await?;
-        accept(command, &reply)
+    pub async fn execute(&self, command: &Command) -> Result<(), RuntimeError> {
+        let reply = self.query(command).await?;
+        check_confirmation(command, &reply)
     }
 
     /// Runs `show info`.
@@ -211,9 +211,9 @@ impl RuntimeSocket {
     /// # Errors
     /// Fails if the query fails or the reply lacks a field that all versions report.
     pub async fn info(&self) -> Result<Info, RuntimeError> {
-        let command = Command::fixed("show info");
-        let reply = self.ask(&command).await?;
-        Info::parse(&reply).map_err(garbled(&command))
+        let command = Command::from_static("show info");
+        let reply = self.query(&command).await?;
+        Info::parse(&reply).map_err(malformed(&command))
     }
 
     /// Runs `show servers state` and parses the reply.
@@ -221,9 +221,9 @@ impl RuntimeSocket {
     /// # Errors
     /// Fails if the query fails or the format version is unsupported.
     pub async fn servers_state(&self) -> Result<ServersState, RuntimeError> {
-        let command = Command::fixed("show servers state");
-        let reply = self.ask(&command).await?;
-        ServersState::parse(&reply).map_err(garbled(&command))
+        let command = Command::from_static("show servers state");
+        let reply = self.query(&command).await?;
+        ServersState::parse(&reply).map_err(malformed(&command))
     }
 
     /// Returns the unparsed output of `show servers state`, which is also the format of a `server-state-file`.
@@ -231,7 +231,7 @@ impl RuntimeSocket {
     /// # Errors
     /// Fails if the query fails.
     pub async fn servers_state_file(&self) -> Result<String, RuntimeError> {
-        self.ask(&Command::fixed("show servers state")).await
+        self.query(&Command::from_static("show servers state")).await
     }
 
     /// Runs `show stat`.
@@ -239,9 +239,9 @@ impl RuntimeSocket {
     /// # Errors
     /// Fails if the query fails or the reply is not in the CSV format of the Management Guide, section 9.1.
     pub async fn stat(&self) -> Result<Statistics, RuntimeError> {
-        let command = Command::fixed("show stat");
-        let reply = self.ask(&command).await?;
-        Statistics::parse(&reply).map_err(|error| garbled(&command)(error.to_string()))
+        let command = Command::from_static("show stat");
+        let reply = self.query(&command).await?;
+        Statistics::parse(&reply).map_err(|error| malformed(&command)(error.to_string()))
     }
 
     /// Runs `show stat` for frontends only, which is cheap regardless of the number of servers.
@@ -249,18 +249,18 @@ impl RuntimeSocket {
     /// # Errors
     /// See [`Self::stat`].
     pub async fn frontends(&self) -> Result<Statistics, RuntimeError> {
-        let command = Command::fixed("show stat -1 1 -1");
-        let reply = self.ask(&command).await?;
-        Statistics::parse(&reply).map_err(|error| garbled(&command)(error.to_string()))
+        let command = Command::from_static("show stat -1 1 -1");
+        let reply = self.query(&command).await?;
+        Statistics::parse(&reply).map_err(|error| malformed(&command)(error.to_string()))
     }
 
     /// Returns the traffic counters of the process.
-    pub(crate) async fn figures(&self) -> Result<Figures, RuntimeError> {
-        let command = Command::figures();
-        let reply = self.ask(&command).await?;
+    pub(crate) async fn traffic(&self) -> Result<TrafficTotals, RuntimeError> {
+        let command = Command::show_traffic();
+        let reply = self.query(&command).await?;
         let page = Statistics::parse(&reply);
-        let page = page.map_err(|error| garbled(&command)(error.to_string()))?;
-        Ok(Figures::of(&page))
+        let page = page.map_err(|error| malformed(&command)(error.to_string()))?;
+        Ok(TrafficTotals::from_statistics(&page))
     }
 
     /// Runs `show stat` for servers only.
@@ -268,25 +268,25 @@ impl RuntimeSocket {
     /// # Errors
     /// See [`Self::stat`].
     pub async fn servers_stat(&self) -> Result<Statistics, RuntimeError> {
-        let command = Command::fixed("show stat -1 4 -1");
-        let reply = self.ask(&command).await?;
-        Statistics::parse(&reply).map_err(|error| garbled(&command)(error.to_string()))
+        let command = Command::from_static("show stat -1 4 -1");
+        let reply = self.query(&command).await?;
+        Statistics::parse(&reply).map_err(|error| malformed(&command)(error.to_string()))
     }
 
     /// Returns the unparsed output of `show stat` for the row types in `mask`.
-    pub(crate) async fn rows(&self, mask: u8) -> Result<String, RuntimeError> {
-        self.ask(&Command::masked("show stat -1", mask)).await
+    pub(crate) async fn raw_stat(&self, mask: u8) -> Result<String, RuntimeError> {
+        self.query(&Command::with_type_mask("show stat -1", mask)).await
     }
 
     /// Returns the unparsed output of `show stat` for the servers of the backend whose `iid` is `id`.
-    pub(crate) async fn servers_of(&self, id: u64) -> Result<String, RuntimeError> {
-        self.ask(&Command::servers_of(id)).await
+    pub(crate) async fn raw_server_stat(&self, id: u64) -> Result<String, RuntimeError> {
+        self.query(&Command::show_server_stat(id)).await
     }
 
     async fn connect(&self) -> Result<Box<dyn Stream>, RuntimeError> {
-        let connected = match self.listens {
-            Listens::OnTcp(address) => TcpStream::connect(address).await.map(boxed),
-            Listens::Process | Listens::Master => UnixStream::connect(&self.path).await.map(boxed),
+        let connected = match self.kind {
+            SocketKind::Tcp(address) => TcpStream::connect(address).await.map(boxed),
+            SocketKind::Unix | SocketKind::Master => UnixStream::connect(&self.path).await.map(boxed),
         };
         connected.map_err(|source| RuntimeError::Unreachable {
             socket: self.path.clone(),
@@ -310,7 +310,7 @@ impl RuntimeSocket {
             None => format!("{command}\n"),
         };
         // `@1` selects the active worker.
-        let is_master = self.listens == Listens::Master;
+        let is_master = self.kind == SocketKind::Master;
         let line = if is_master {
             format!("@1 {line}")
         } else {
@@ -321,7 +321,7 @@ impl RuntimeSocket {
             // Unlike a worker, the master keeps the connection open until the client shuts down its write side.
             stream.shutdown().await.map_err(io_error)?;
         }
-        let mut reply = Vec::with_capacity(ORDINARY_REPLY);
+        let mut reply = Vec::with_capacity(INITIAL_REPLY_CAPACITY);
         let limit = u64::try_from(self.max_reply).unwrap_or(u64::MAX);
         let mut bounded = stream.take(limit.saturating_add(1));
         bounded.read_to_end(&mut reply).await.map_err(io_error)?;
@@ -338,17 +338,17 @@ impl RuntimeSocket {
                 command: command.to_string(),
             });
         }
-        Ok(text(reply))
+        Ok(decode_lossy(reply))
     }
 }
 
-fn text(reply: Vec<u8>) -> String {
+fn decode_lossy(reply: Vec<u8>) -> String {
     String::from_utf8(reply)
         .unwrap_or_else(|error| String::from_utf8_lossy(error.as_bytes()).into_owned())
 }
 
 /// Interprets the reply to a modifying command as either success or rejection.
-fn accept(command: &Command, reply: &str) -> Result<(), RuntimeError> {
+fn check_confirmation(command: &Command, reply: &str) -> Result<(), RuntimeError> {
     let message = reply.trim();
     let is_success = message.is_empty()
         || [
@@ -369,22 +369,22 @@ fn accept(command: &Command, reply: &str) -> Result<(), RuntimeError> {
     if is_success {
         return Ok(());
     }
-    Err(RuntimeError::Refused {
+    Err(RuntimeError::Rejected {
         command: command.to_string(),
-        words: one_line(message),
+        message: one_line(message),
     })
 }
 
-fn garbled(command: &Command) -> impl Fn(String) -> RuntimeError {
+fn malformed(command: &Command) -> impl Fn(String) -> RuntimeError {
     let command = command.to_string();
-    move |reason| RuntimeError::Garbled {
+    move |reason| RuntimeError::Malformed {
         command: command.clone(),
-        what: reason,
+        reason,
     }
 }
 
 /// Returns HAProxy's message if `reply` reports an unknown or forbidden command.
-fn refusal(reply: &str) -> Option<String> {
+fn rejection_message(reply: &str) -> Option<String> {
     let message = reply.trim_start();
     let is_rejected = ["Unknown command", "Permission denied"]
         .iter()

@@ -4,23 +4,23 @@
 use std::path::Path;
 
 use super::maps::parse_list;
-use super::{Command, CommandError, RuntimeError, RuntimeSocket, accept, garbled};
-use crate::patterns::{Edit, Entry, entries};
+use super::{Command, CommandError, RuntimeError, RuntimeSocket, check_confirmation, malformed};
+use crate::patterns::{PatternEdit, Entry, entries};
 
 /// The maximum batch size in bytes. A command must fit into HAProxy's buffer (`tune.bufsize`, 16 KiB by default).
-const MOST: usize = 8 * 1024;
+const MAX_BATCH_BYTES: usize = 8 * 1024;
 
 /// A reference to a map or ACL list that a process has loaded.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(crate) struct Patterns {
+pub(crate) struct PatternRef {
     /// `map` or `acl`.
     kind: &'static str,
     /// The ID used in commands, including the `#`. It is stable for the lifetime of the process.
     id: String,
 }
 
-impl Patterns {
-    pub(crate) fn of_map(id: u32) -> Self {
+impl PatternRef {
+    pub(crate) fn for_map(id: u32) -> Self {
         Self {
             kind: "map",
             id: format!("#{id}"),
@@ -29,26 +29,26 @@ impl Patterns {
 }
 
 /// A command line and its optional payload, sent over one connection.
-pub(super) type Message = (Command, Option<String>);
+pub(super) type CommandBatch = (Command, Option<String>);
 
 impl RuntimeSocket {
     /// Finds the map or ACL list loaded from `name`, which is either its full path or the end of a path below `root`.
-    pub(crate) async fn patterns(
+    pub(crate) async fn find_patterns(
         &self,
         root: &Path,
         name: &Path,
-    ) -> Result<Option<Patterns>, RuntimeError> {
+    ) -> Result<Option<PatternRef>, RuntimeError> {
         for (kind, command) in [("map", "show map"), ("acl", "show acl")] {
-            let command = Command::fixed(command);
-            let reply = self.ask(&command).await?;
-            let loaded = parse_list(&reply).map_err(garbled(&command))?;
+            let command = Command::from_static(command);
+            let reply = self.query(&command).await?;
+            let loaded = parse_list(&reply).map_err(malformed(&command))?;
             let mut loaded = loaded.into_iter();
             let matching = loaded.find(|map| {
                 map.path == name || (map.path.starts_with(root) && map.path.ends_with(name))
             });
             if let Some(matching) = matching {
                 let id = format!("#{}", matching.id);
-                return Ok(Some(Patterns { kind, id }));
+                return Ok(Some(PatternRef { kind, id }));
             }
         }
         Ok(None)
@@ -58,14 +58,14 @@ impl RuntimeSocket {
     ///
     /// # Errors
     /// Fails if HAProxy rejects a command or does not respond. An incremental edit may be partially applied.
-    pub(crate) async fn edit(&self, patterns: &Patterns, edit: &Edit) -> Result<(), RuntimeError> {
+    pub(crate) async fn edit_patterns(&self, patterns: &PatternRef, edit: &PatternEdit) -> Result<(), RuntimeError> {
         match edit {
-            Edit::Some { more, set, less } => {
-                self.tell_all(patterns.changes(more, set, less)?).await
+            PatternEdit::Incremental { added: more, changed: set, removed: less } => {
+                self.execute_batches(patterns.edit_batches(more, set, less)?).await
             }
-            Edit::Whole(text) => {
+            PatternEdit::Replace(text) => {
                 let entries = entries(text, patterns.has_values()).collect();
-                self.replace(patterns, entries).await
+                self.replace_patterns(patterns, entries).await
             }
         }
     }
@@ -75,36 +75,36 @@ impl RuntimeSocket {
     ///
     /// # Errors
     /// Fails if HAProxy rejects a command or does not respond. The patterns are then unchanged.
-    pub(crate) async fn replace(
+    pub(crate) async fn replace_patterns(
         &self,
-        patterns: &Patterns,
+        patterns: &PatternRef,
         entries: Vec<Entry<'_>>,
     ) -> Result<(), RuntimeError> {
-        let Patterns { kind, id } = patterns;
+        let PatternRef { kind, id } = patterns;
         let prepare = command(Command::new(&["prepare", kind, id]))?;
-        let reply = self.ask(&prepare).await?;
+        let reply = self.query(&prepare).await?;
         let version = reply
             .trim()
             .strip_prefix("New version created: ")
             .and_then(|version| version.parse::<u32>().ok())
-            .ok_or_else(|| garbled(&prepare)("missing version number".to_owned()))?;
+            .ok_or_else(|| malformed(&prepare)("missing version number".to_owned()))?;
         let version = format!("@{version}");
-        let added = match patterns.additions(Some(&version), entries) {
-            Ok(additions) => self.tell_all(additions).await,
+        let added = match patterns.add_batches(Some(&version), entries) {
+            Ok(additions) => self.execute_batches(additions).await,
             Err(error) => Err(error),
         };
         let verb = if added.is_ok() { "commit" } else { "clear" };
         let finish = command(Command::new(&[verb, kind, &version, id]))?;
-        let finished = self.tell(&finish).await;
+        let finished = self.execute(&finish).await;
         added.and(finished)
     }
 
     /// Sends `batches` in order. HAProxy's reply is empty unless it rejects a command.
-    pub(super) async fn tell_all(&self, batches: Vec<Message>) -> Result<(), RuntimeError> {
+    pub(super) async fn execute_batches(&self, batches: Vec<CommandBatch>) -> Result<(), RuntimeError> {
         for (command, payload) in batches {
-            let reply = self.answered(&command, payload.as_deref()).await?;
-            accept(&command, &reply).map_err(|error| match error {
-                RuntimeError::Refused { words: message, .. } => refused(message),
+            let reply = self.query_with_payload(&command, payload.as_deref()).await?;
+            check_confirmation(&command, &reply).map_err(|error| match error {
+                RuntimeError::Rejected { message, .. } => rejected(message),
                 error => error,
             })?;
         }
@@ -112,48 +112,48 @@ impl RuntimeSocket {
     }
 }
 
-impl Patterns {
+impl PatternRef {
     fn has_values(&self) -> bool {
         self.kind == "map"
     }
 
-    fn changes(
+    fn edit_batches(
         &self,
         added: &[(String, String)],
         updated: &[(String, String)],
         removed: &[String],
-    ) -> Result<Vec<Message>, RuntimeError> {
+    ) -> Result<Vec<CommandBatch>, RuntimeError> {
         let pairs = added.iter();
         let pairs = pairs.map(|(key, value)| (key.as_str(), value.as_str()));
-        let mut batches = self.additions(None, pairs.collect())?;
+        let mut batches = self.add_batches(None, pairs.collect())?;
         let args = |verb| [verb, self.kind, &self.id];
         let updated = updated.iter();
         let updated = updated.map(|(key, value)| Command::with_values(&args("set"), &[key, value]));
         let removed = removed.iter();
         let removed = removed.map(|key| Command::with_values(&args("del"), &[key]));
-        batches.extend(in_turn(updated.chain(removed))?);
+        batches.extend(into_batches(updated.chain(removed))?);
         Ok(batches)
     }
 
     /// Builds the batches that add `entries`, to `version` if one is given.
-    fn additions(
+    fn add_batches(
         &self,
         version: Option<&str>,
         entries: Vec<Entry<'_>>,
-    ) -> Result<Vec<Message>, RuntimeError> {
+    ) -> Result<Vec<CommandBatch>, RuntimeError> {
         let args = ["add", self.kind].into_iter().chain(version);
         let args: Vec<_> = args.chain([self.id.as_str()]).collect();
         if !self.has_values() {
             let patterns = entries.iter();
             let commands = patterns.map(|(pattern, _)| Command::with_values(&args, &[pattern]));
-            return in_turn(commands);
+            return into_batches(commands);
         }
         let add = command(Command::new(&args))?;
-        let mut batches: Vec<Message> = Vec::new();
+        let mut batches: Vec<CommandBatch> = Vec::new();
         for (key, value) in entries {
             let line = format!("{key} {value}");
             match batches.last_mut() {
-                Some((_, Some(lines))) if lines.len() + line.len() < MOST => {
+                Some((_, Some(lines))) if lines.len() + line.len() < MAX_BATCH_BYTES => {
                     lines.push('\n');
                     lines.push_str(&line);
                 }
@@ -165,32 +165,32 @@ impl Patterns {
 }
 
 /// Packs `commands` into as few batches as the size limit allows.
-pub(super) fn in_turn(
+pub(super) fn into_batches(
     commands: impl Iterator<Item = Result<Command, CommandError>>,
-) -> Result<Vec<Message>, RuntimeError> {
+) -> Result<Vec<CommandBatch>, RuntimeError> {
     let (mut batches, mut batch, mut length) = (Vec::new(), Vec::new(), 0);
     for next in commands {
         let next = command(next)?;
-        if length + next.len() > MOST && !batch.is_empty() {
-            batches.push((Command::in_turn(&batch), None));
+        if length + next.len() > MAX_BATCH_BYTES && !batch.is_empty() {
+            batches.push((Command::batch(&batch), None));
             (batch, length) = (Vec::new(), 0);
         }
         length += next.len() + 1;
         batch.push(next);
     }
     if !batch.is_empty() {
-        batches.push((Command::in_turn(&batch), None));
+        batches.push((Command::batch(&batch), None));
     }
     Ok(batches)
 }
 
 pub(super) fn command(result: Result<Command, CommandError>) -> Result<Command, RuntimeError> {
-    result.map_err(|error| refused(error.to_string()))
+    result.map_err(|error| rejected(error.to_string()))
 }
 
-fn refused(message: String) -> RuntimeError {
-    RuntimeError::Refused {
+fn rejected(message: String) -> RuntimeError {
+    RuntimeError::Rejected {
         command: "map or ACL update".to_owned(),
-        words: message,
+        message,
     }
 }

@@ -5,7 +5,7 @@ use tokio::net::UnixListener;
 use super::*;
 
 /// Starts a mock socket that reads one command and sends `reply`. With `keep_open`, it never closes the connection.
-async fn answering(reply: &'static [u8], keep_open: bool) -> (tempfile::TempDir, RuntimeSocket) {
+async fn mock_socket(reply: &'static [u8], keep_open: bool) -> (tempfile::TempDir, RuntimeSocket) {
     let dir = tempfile::tempdir().unwrap();
     let path = dir.path().join("s");
     let listener = UnixListener::bind(&path).unwrap();
@@ -24,7 +24,7 @@ async fn answering(reply: &'static [u8], keep_open: bool) -> (tempfile::TempDir,
 #[tokio::test]
 async fn truncated_reply_is_an_error() {
     for reply in [&b""[..], b"Name: HAProxy\nVers", b"Name: HAProxy\n"] {
-        let (_dir, socket) = answering(reply, false).await;
+        let (_dir, socket) = mock_socket(reply, false).await;
         let error = socket.info().await.unwrap_err();
         assert!(matches!(error, RuntimeError::ClosedEarly { .. }), "{error}");
     }
@@ -32,15 +32,15 @@ async fn truncated_reply_is_an_error() {
 
 #[tokio::test]
 async fn unfinished_reply_times_out() {
-    let (_dir, socket) = answering(b"Name: HAProxy\n\n", true).await;
-    let socket = socket.with_deadline(Duration::from_millis(30));
+    let (_dir, socket) = mock_socket(b"Name: HAProxy\n\n", true).await;
+    let socket = socket.with_timeout(Duration::from_millis(30));
     let error = socket.info().await.unwrap_err();
     assert!(matches!(error, RuntimeError::TimedOut { .. }), "{error}");
 }
 
 #[tokio::test]
 async fn oversized_reply_is_rejected() {
-    let (_dir, socket) = answering(&[b'x'; 4096], false).await;
+    let (_dir, socket) = mock_socket(&[b'x'; 4096], false).await;
     let error = socket.with_max_reply(1000).stat().await.unwrap_err();
     assert!(
         matches!(error, RuntimeError::TooLong { limit: 1000, .. }),
@@ -57,17 +57,17 @@ async fn missing_socket_is_unreachable() {
 #[tokio::test]
 async fn rejection_includes_haproxy_message() {
     let set = Command::new(&["set", "server", "a/b", "weight", "1"]).unwrap();
-    let (_dir, socket) = answering(b"No such server.\n\n", false).await;
-    let error = socket.tell(&set).await.unwrap_err();
+    let (_dir, socket) = mock_socket(b"No such server.\n\n", false).await;
+    let error = socket.execute(&set).await.unwrap_err();
     assert!(error.to_string().contains("No such server."), "{error}");
     let (_dir, socket) =
-        answering(b"Unknown command: 'x', but maybe\n  show info\n\n", false).await;
+        mock_socket(b"Unknown command: 'x', but maybe\n  show info\n\n", false).await;
     assert!(matches!(
-        socket.ask(&set).await,
-        Err(RuntimeError::Refused { .. })
+        socket.query(&set).await,
+        Err(RuntimeError::Rejected { .. })
     ));
-    let (_dir, socket) = answering(b"\n", false).await;
-    socket.tell(&set).await.unwrap();
+    let (_dir, socket) = mock_socket(b"\n", false).await;
+    socket.execute(&set).await.unwrap();
 }
 
 #[test]
@@ -93,7 +93,7 @@ proptest! {
 
 /// Starts a mock socket that answers each command of a session with the next of `replies`. It then closes the
 /// connection unless `keep_open` is set.
-async fn conversing(
+async fn mock_session_socket(
     replies: &'static [&'static [u8]],
     keep_open: bool,
 ) -> (tempfile::TempDir, RuntimeSocket) {
@@ -121,16 +121,16 @@ async fn session_separates_replies_and_reports_rejections() {
         b"New server registered.\n\n> ",
         b"Only servers in maintenance mode can be deleted.\n> ",
     ];
-    let (_dir, socket) = conversing(replies, false).await;
+    let (_dir, socket) = mock_session_socket(replies, false).await;
     let mut session = socket.session().await.unwrap();
-    let command = Command::fixed("add server a/b 192.0.2.1:80");
-    session.tell(&command).await.unwrap();
+    let command = Command::from_static("add server a/b 192.0.2.1:80");
+    session.execute(&command).await.unwrap();
     let error = session
-        .tell(&Command::fixed("del server a/b"))
+        .execute(&Command::from_static("del server a/b"))
         .await
         .unwrap_err();
     assert!(error.to_string().contains("maintenance mode"), "{error}");
-    let error = session.ask(&command).await.unwrap_err();
+    let error = session.query(&command).await.unwrap_err();
     assert!(
         matches!(
             error,
@@ -142,25 +142,25 @@ async fn session_separates_replies_and_reports_rejections() {
 
 #[tokio::test]
 async fn session_failures_have_distinct_errors() {
-    let command = Command::fixed("show map");
-    let (_dir, socket) = conversing(&[b"\n> ", b"half"], true).await;
-    let socket = socket.with_deadline(Duration::from_millis(30));
+    let command = Command::from_static("show map");
+    let (_dir, socket) = mock_session_socket(&[b"\n> ", b"half"], true).await;
+    let socket = socket.with_timeout(Duration::from_millis(30));
     let mut session = socket.session().await.unwrap();
-    let timed_out = session.ask(&command).await.unwrap_err();
+    let timed_out = session.query(&command).await.unwrap_err();
     assert!(matches!(timed_out, RuntimeError::TimedOut { .. }), "{timed_out}");
 
-    let (_dir, socket) = conversing(&[b"\n> ", b"half"], false).await;
-    let truncated = socket.session().await.unwrap().ask(&command).await;
+    let (_dir, socket) = mock_session_socket(&[b"\n> ", b"half"], false).await;
+    let truncated = socket.session().await.unwrap().query(&command).await;
     assert!(matches!(truncated, Err(RuntimeError::ClosedEarly { .. })));
 
-    let (_dir, socket) = conversing(&[b"\n> ", &[b'x'; 4096]], false).await;
+    let (_dir, socket) = mock_session_socket(&[b"\n> ", &[b'x'; 4096]], false).await;
     let mut session = socket.with_max_reply(1000).session().await.unwrap();
-    let too_long = session.ask(&command).await.unwrap_err();
+    let too_long = session.query(&command).await.unwrap_err();
     assert!(matches!(too_long, RuntimeError::TooLong { .. }), "{too_long}");
 
-    let (_dir, socket) = conversing(&[b"Permission denied\n\n> "], false).await;
+    let (_dir, socket) = mock_session_socket(&[b"Permission denied\n\n> "], false).await;
     let rejected = socket.session().await.unwrap_err();
-    assert!(matches!(rejected, RuntimeError::Refused { .. }), "{rejected}");
+    assert!(matches!(rejected, RuntimeError::Rejected { .. }), "{rejected}");
 }
 
 const MAPS: &str = "# id (file) description\n0 (/a (b)/x.map) pattern loaded from file '/a (b)/x.map' used by map at file \
@@ -177,19 +177,19 @@ async fn parses_maps_and_rejects_malformed_replies() {
     let entries = super::maps::parse_entries("0x1 a.com b c\n0x2 /x/ d\n").unwrap();
     assert_eq!(entries[0], ("a.com".to_owned(), "b c".to_owned()));
     assert_eq!(entries.len(), 2);
-    let (_dir, socket) = answering(
+    let (_dir, socket) = mock_socket(
         b"Unknown map identifier. Please use #<id> or <file>.\n\n",
         false,
     )
     .await;
     let error = socket.map(7).await.unwrap_err();
-    assert!(matches!(error, RuntimeError::Garbled { .. }), "{error}");
-    let (_dir, socket) = answering(b"0x1 a b", false).await;
+    assert!(matches!(error, RuntimeError::Malformed { .. }), "{error}");
+    let (_dir, socket) = mock_socket(b"0x1 a b", false).await;
     let error = socket.map(7).await.unwrap_err();
     assert!(matches!(error, RuntimeError::ClosedEarly { .. }), "{error}");
-    let (_dir, socket) = answering(b"garbage\n\n", false).await;
+    let (_dir, socket) = mock_socket(b"garbage\n\n", false).await;
     let error = socket.maps().await.unwrap_err();
-    assert!(matches!(error, RuntimeError::Garbled { .. }), "{error}");
+    assert!(matches!(error, RuntimeError::Malformed { .. }), "{error}");
 }
 
 proptest! {

@@ -47,17 +47,17 @@ impl ServerState {
     }
 
     /// Returns whether the server line has `disabled`.
-    pub(crate) fn is_disabled_in_text(&self) -> bool {
+    pub(crate) fn is_disabled_in_config(&self) -> bool {
         self.admin_state & 0x04 != 0
     }
 
     /// Returns whether a health check is configured but was turned off with `disable health`.
-    pub fn is_check_off(&self) -> bool {
+    pub fn is_check_disabled(&self) -> bool {
         self.check_state.is_some_and(|state| state & 0x06 == 0x02)
     }
 
     /// Returns whether a health check is configured and enabled.
-    pub fn is_check_on(&self) -> bool {
+    pub fn is_check_enabled(&self) -> bool {
         self.check_state.is_some_and(|state| state & 0x06 == 0x06)
     }
 
@@ -68,7 +68,7 @@ impl ServerState {
 
     /// Returns whether the server is down because it failed a check or was marked down, and not because of maintenance
     /// or a drain.
-    pub fn is_held_down(&self) -> bool {
+    pub fn is_down(&self) -> bool {
         self.admin_state & !0x04 == 0 && matches!(self.operational_state, 0 | 3)
     }
 }
@@ -91,7 +91,7 @@ impl ServersState {
     }
 
     /// Iterates over the servers of `backend`, ordered by name.
-    pub fn of_backend(&self, backend: &str) -> impl Iterator<Item = &ServerState> {
+    pub fn in_backend(&self, backend: &str) -> impl Iterator<Item = &ServerState> {
         self.backends
             .get(backend)
             .into_iter()
@@ -125,7 +125,7 @@ impl ServersState {
             if cells.is_empty() {
                 continue;
             }
-            let server = row(&cells, &indices)?;
+            let server = parse_row(&cells, &indices)?;
             match backends.get_mut(&server.backend) {
                 Some(servers) => servers.push(server),
                 None => {
@@ -177,7 +177,7 @@ enum Column {
 }
 
 /// Parses one row. This is a hot path: it runs for every server on every change.
-fn row(cells: &[&str], indices: &[Option<usize>; COLUMNS.len()]) -> Result<ServerState, String> {
+fn parse_row(cells: &[&str], indices: &[Option<usize>; COLUMNS.len()]) -> Result<ServerState, String> {
     let optional_cell = |column: Column| indices[column as usize].and_then(|index| cells.get(index));
     let cell = |column: Column| {
         let cell = optional_cell(column).copied();

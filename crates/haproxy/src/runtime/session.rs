@@ -4,7 +4,7 @@
 
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 
-use super::{Command, ORDINARY_REPLY, RuntimeError, RuntimeSocket, Stream, accept, refusal, text};
+use super::{Command, INITIAL_REPLY_CAPACITY, RuntimeError, RuntimeSocket, Stream, check_confirmation, rejection_message, decode_lossy};
 
 /// The terminator of a reply in interactive mode.
 const PROMPT: &[u8] = b"\n> ";
@@ -27,7 +27,7 @@ impl RuntimeSocket {
             socket: self.clone(),
             stream,
         };
-        session.ask(&Command::fixed("prompt")).await?;
+        session.query(&Command::from_static("prompt")).await?;
         Ok(session)
     }
 }
@@ -37,8 +37,8 @@ impl Session {
     ///
     /// # Errors
     /// See [`RuntimeSocket::query`].
-    pub async fn ask(&mut self, command: &Command) -> Result<String, RuntimeError> {
-        let timeout = self.socket.deadline;
+    pub async fn query(&mut self, command: &Command) -> Result<String, RuntimeError> {
+        let timeout = self.socket.timeout;
         let reply = tokio::time::timeout(timeout, self.exchange(command))
             .await
             .map_err(|_| RuntimeError::TimedOut {
@@ -46,10 +46,10 @@ impl Session {
                 command: command.to_string(),
                 deadline: timeout,
             })??;
-        match refusal(&reply) {
-            Some(message) => Err(RuntimeError::Refused {
+        match rejection_message(&reply) {
+            Some(message) => Err(RuntimeError::Rejected {
                 command: command.to_string(),
-                words: message,
+                message,
             }),
             None => Ok(reply),
         }
@@ -59,9 +59,9 @@ impl Session {
     ///
     /// # Errors
     /// See [`RuntimeSocket::execute`].
-    pub async fn tell(&mut self, command: &Command) -> Result<(), RuntimeError> {
-        let reply = self.ask(command).await?;
-        accept(command, &reply)
+    pub async fn execute(&mut self, command: &Command) -> Result<(), RuntimeError> {
+        let reply = self.query(command).await?;
+        check_confirmation(command, &reply)
     }
 
     async fn exchange(&mut self, command: &Command) -> Result<String, RuntimeError> {
@@ -75,7 +75,7 @@ impl Session {
             .write_all(line.as_bytes())
             .await
             .map_err(io_error)?;
-        let mut reply = Vec::with_capacity(ORDINARY_REPLY);
+        let mut reply = Vec::with_capacity(INITIAL_REPLY_CAPACITY);
         while !reply.ends_with(PROMPT) {
             let read = self.stream.read_buf(&mut reply).await.map_err(io_error)?;
             if read == 0 {
@@ -92,7 +92,7 @@ impl Session {
             }
         }
         reply.truncate(reply.len() - PROMPT.len());
-        let mut reply = text(reply);
+        let mut reply = decode_lossy(reply);
         reply.truncate(reply.trim_end_matches('\n').len());
         Ok(reply)
     }

@@ -2,29 +2,29 @@
 
 use std::collections::BTreeSet;
 
-use super::{Command, RuntimeError, RuntimeSocket, garbled};
+use super::{Command, RuntimeError, RuntimeSocket, malformed};
 
 impl RuntimeSocket {
     /// Returns the names of the stick tables that have entries.
-    pub(crate) async fn used_tables(&self) -> Result<BTreeSet<String>, RuntimeError> {
-        let reply = self.ask(&Command::fixed("show table")).await?;
+    pub(crate) async fn non_empty_tables(&self) -> Result<BTreeSet<String>, RuntimeError> {
+        let reply = self.query(&Command::from_static("show table")).await?;
         let lines = reply.lines().filter(|line| !line.ends_with(", used:0"));
         let names = lines.filter_map(|line| line.strip_prefix("# table: ")?.split(',').next());
         Ok(names.map(str::to_owned).collect())
     }
 
     /// Returns each key of `table` with its connection count (`conn_cnt`).
-    pub(crate) async fn connections_counted(
+    pub(crate) async fn connection_counts(
         &self,
         table: &str,
     ) -> Result<Vec<(String, u64)>, RuntimeError> {
         let command = Command::new(&["show", "table", table]);
-        let command = command.map_err(|error| RuntimeError::Refused {
+        let command = command.map_err(|error| RuntimeError::Rejected {
             command: "show table".to_owned(),
-            words: error.to_string(),
+            message: error.to_string(),
         })?;
-        let reply = self.ask(&command).await?;
-        parse(&reply).map_err(garbled(&command))
+        let reply = self.query(&command).await?;
+        parse(&reply).map_err(malformed(&command))
     }
 }
 

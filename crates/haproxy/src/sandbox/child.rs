@@ -10,20 +10,20 @@ use std::sync::mpsc::{self, RecvTimeoutError};
 use std::thread;
 use std::time::Duration;
 
-use hafleet_haproxy_config::dry_run::SOCKET;
+use hafleet_haproxy_config::dry_run::SOCKET_VAR_PREFIX;
 use rustix::io::{FdFlags, fcntl_setfd};
 use rustix::process::{Signal, set_parent_process_death_signal};
 use serde::{Deserialize, Serialize};
 
 use super::{
-    Answering, Checking, LISTENS, Limits, NOT_DONE, Order, Reach, STACK, TEMPLATE, calls, files,
-    rights,
+    DryRunRequest, CheckRequest, READY_LINE, ResourceLimits, EXIT_SETUP_FAILED, SandboxRequest, ReadAccess, TEMPLATE_STACK_BYTES, TEMPLATE_LIMITS, seccomp, filesystem,
+    privileges,
 };
 use crate::template::{Template, TemplateError};
 
 /// The optional sandbox layers that this machine supports. Resource limits and dropping privileges are always applied.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Layers {
+pub struct SandboxLayers {
     /// Whether Landlock (Linux 5.13) restricts file access, in addition to file permissions.
     pub files: bool,
     /// Whether seccomp filters system calls. Without it, only specs from users who may apply them are checked.
@@ -33,58 +33,58 @@ pub struct Layers {
 /// Performs the request on standard input and returns the exit status. For requests that execute HAProxy, it returns
 /// only on failure.
 pub(super) fn run() -> ExitCode {
-    match obey() {
+    match handle_request() {
         Ok(()) => ExitCode::SUCCESS,
         Err(error) => {
             // There is nowhere to report a failure of this write.
             let _ = writeln!(io::stderr(), "{error}");
-            ExitCode::from(NOT_DONE)
+            ExitCode::from(EXIT_SETUP_FAILED)
         }
     }
 }
 
 type Error = Box<dyn std::error::Error>;
 
-fn obey() -> Result<(), Error> {
+fn handle_request() -> Result<(), Error> {
     match serde_json::from_reader(io::stdin().lock())? {
-        Order::Check(check) => Err(become_haproxy(&check)?),
-        Order::Answer(dry_run) => Err(answer_clients(&dry_run)?),
-        Order::Expand(template) => {
-            confine(&Reach::Nothing, TEMPLATE, false, false)?;
-            answer(&expand(template))
+        SandboxRequest::Check(check) => Err(exec_check(&check)?),
+        SandboxRequest::Answer(dry_run) => Err(exec_dry_run(&dry_run)?),
+        SandboxRequest::Expand(template) => {
+            confine(&ReadAccess::Nothing, TEMPLATE_LIMITS, false, false)?;
+            write_response(&expand(template))
         }
-        Order::Try => answer(&confine(&Reach::Nothing, TEMPLATE, false, false)?),
+        SandboxRequest::Try => write_response(&confine(&ReadAccess::Nothing, TEMPLATE_LIMITS, false, false)?),
     }
 }
 
 /// Applies every supported restriction to this process. Resource limits and dropping privileges are mandatory, and so
 /// is seccomp if `requires_seccomp`. If `serves_clients`, the process may respond on accepted connections.
 fn confine(
-    read_access: &Reach,
-    limits: Limits,
+    read_access: &ReadAccess,
+    limits: ResourceLimits,
     requires_seccomp: bool,
     serves_clients: bool,
-) -> Result<Layers, Error> {
-    rights::limit(limits)?;
-    rights::give_up()?;
+) -> Result<SandboxLayers, Error> {
+    privileges::set_limits(limits)?;
+    privileges::drop_privileges()?;
     // If Landlock is unavailable for any reason, the other layers still apply.
-    let files = files::confine(read_access).unwrap_or(false);
-    let seccomp_result = calls::confine(serves_clients);
+    let files = filesystem::confine(read_access).unwrap_or(false);
+    let seccomp_result = seccomp::confine(serves_clients);
     let calls = seccomp_result.is_ok();
     if requires_seccomp {
         seccomp_result?;
     }
-    Ok(Layers { files, calls })
+    Ok(SandboxLayers { files, calls })
 }
 
-fn answer(response: &impl Serialize) -> Result<(), Error> {
+fn write_response(response: &impl Serialize) -> Result<(), Error> {
     Ok(serde_json::to_writer(io::stdout().lock(), response)?)
 }
 
 /// Executes `haproxy -c` in the sandbox. Returns only on failure.
-fn become_haproxy(check: &Checking) -> Result<Error, Error> {
+fn exec_check(check: &CheckRequest) -> Result<Error, Error> {
     rustix::stdio::dup2_stdin(File::open("/dev/null")?)?;
-    let mut haproxy = check.haproxy();
+    let mut haproxy = check.haproxy_command();
     confine(
         &check.reach,
         check.limits,
@@ -92,52 +92,52 @@ fn become_haproxy(check: &Checking) -> Result<Error, Error> {
         false,
     )?;
     let error = haproxy.exec();
-    Ok(not_run(check, &error))
+    Ok(exec_error(check, &error))
 }
 
 /// Binds the sockets, which the sandboxed HAProxy may not do, and executes HAProxy. Returns only on failure.
-fn answer_clients(dry_run: &Answering) -> Result<Error, Error> {
+fn exec_dry_run(dry_run: &DryRunRequest) -> Result<Error, Error> {
     rustix::stdio::dup2_stdin(File::open("/dev/null")?)?;
     let check = &dry_run.checking;
-    let mut haproxy = dry_run.haproxy();
+    let mut haproxy = dry_run.haproxy_command();
     for (index, path) in dry_run.sockets.iter().enumerate() {
         let socket = UnixListener::bind(path)?;
         socket.set_nonblocking(true)?;
         fcntl_setfd(&socket, FdFlags::empty())?;
-        haproxy.env(format!("{SOCKET}{index}"), socket.as_raw_fd().to_string());
+        haproxy.env(format!("{SOCKET_VAR_PREFIX}{index}"), socket.as_raw_fd().to_string());
         // Leak the descriptor so that HAProxy inherits it.
         let _ = socket.into_raw_fd();
     }
     confine(&check.reach, check.limits, check.must_filter, true)?;
     // Without this, HAProxy would wait for clients forever if the parent died.
     set_parent_process_death_signal(Some(Signal::KILL))?;
-    writeln!(io::stdout(), "{LISTENS}")?;
+    writeln!(io::stdout(), "{READY_LINE}")?;
     let error = haproxy.exec();
-    Ok(not_run(check, &error))
+    Ok(exec_error(check, &error))
 }
 
-fn not_run(check: &Checking, error: &io::Error) -> Error {
+fn exec_error(check: &CheckRequest, error: &io::Error) -> Error {
     format!("{} could not be run: {error}", check.binary.display()).into()
 }
 
 fn expand(template: Template) -> Result<String, TemplateError> {
     let (sender, receiver) = mpsc::channel();
     let spawned = thread::Builder::new()
-        .stack_size(STACK)
-        .spawn(move || sender.send(template.expand_here()));
+        .stack_size(TEMPLATE_STACK_BYTES)
+        .spawn(move || sender.send(template.expand_in_process()));
     if let Err(error) = spawned {
-        return Err(TemplateError::plain(format!(
+        return Err(TemplateError::without_line(format!(
             "failed to start template expansion: {error}"
         )));
     }
     // On timeout the main thread returns, which exits the process and stops the expanding thread.
-    match receiver.recv_timeout(Duration::from_secs(TEMPLATE.time)) {
+    match receiver.recv_timeout(Duration::from_secs(TEMPLATE_LIMITS.time)) {
         Ok(expanded) => expanded,
-        Err(RecvTimeoutError::Timeout) => Err(TemplateError::plain(format!(
+        Err(RecvTimeoutError::Timeout) => Err(TemplateError::without_line(format!(
             "expansion exceeded the limit of {} s and was terminated",
-            TEMPLATE.time
+            TEMPLATE_LIMITS.time
         ))),
-        Err(RecvTimeoutError::Disconnected) => Err(TemplateError::plain(
+        Err(RecvTimeoutError::Disconnected) => Err(TemplateError::without_line(
             "the template triggered a bug in the template engine".to_owned(),
         )),
     }

@@ -14,11 +14,11 @@
 //!
 //! Input that exceeds a limit or causes a crash kills only the child.
 
-mod calls;
+mod seccomp;
 mod child;
-mod ending;
-mod files;
-mod rights;
+mod exit;
+mod filesystem;
+mod privileges;
 
 use std::io::{self, BufWriter, Read as _};
 use std::path::{Path, PathBuf};
@@ -30,52 +30,52 @@ use serde::{Deserialize, Serialize};
 
 use crate::template::{self, Template, TemplateEngine, TemplateError};
 
-pub use child::Layers;
-pub(crate) use ending::{Ending, Limits};
-pub(crate) use files::Reach;
+pub use child::SandboxLayers;
+pub(crate) use exit::{ExitReason, ResourceLimits};
+pub(crate) use filesystem::ReadAccess;
 
 /// The first command-line argument of a sandboxed child.
-const WORD: &str = "sandboxed";
+const SUBCOMMAND: &str = "sandboxed";
 /// The exit status of a child that could not restrict itself or could not perform the request.
-const NOT_DONE: u8 = 125;
+const EXIT_SETUP_FAILED: u8 = 125;
 /// The line that a dry-run child prints once its sockets are bound, before it executes HAProxy.
-pub(crate) const LISTENS: &str = "hafleet listens";
+pub(crate) const READY_LINE: &str = "hafleet listens";
 /// HAProxy needs 72 MB for 10,000 servers, and about 6 s for one backend of 20,000.
-pub(crate) const CHECK: Limits = Limits {
+pub(crate) const CHECK_LIMITS: ResourceLimits = ResourceLimits {
     memory: 1 << 30,
     time: 30,
 };
-const TEMPLATE: Limits = Limits {
+const TEMPLATE_LIMITS: ResourceLimits = ResourceLimits {
     memory: 1 << 30,
     time: 10,
 };
 /// The stack size for template expansion. The engine recurses for each part of an expression.
-const STACK: usize = 256 << 20;
+const TEMPLATE_STACK_BYTES: usize = 256 << 20;
 /// Fits the largest template output with every byte JSON-escaped.
-const MAX_ANSWER: u64 = 6 * template::MAX_OUTPUT as u64 + 1024;
-const MAX_WORDS: u64 = 64 * 1024;
+const MAX_RESPONSE_BYTES: u64 = 6 * template::MAX_OUTPUT as u64 + 1024;
+const MAX_STDERR_BYTES: u64 = 64 * 1024;
 
 /// Whether [`serve`] was called, which shows that this binary can act as a sandboxed child.
-static IS_SERVED: AtomicBool = AtomicBool::new(false);
+static IS_ENTRY_POINT_INSTALLED: AtomicBool = AtomicBool::new(false);
 
 /// Runs the sandboxed child and returns its exit status, if this process was started as one. Otherwise returns `None`.
 ///
 /// Every binary that uses [`Sandbox::current_exe`] must call this at the start of `main`, before it spawns threads.
 pub fn serve() -> Option<ExitCode> {
-    if std::env::args_os().nth(1).is_some_and(|argument| argument == WORD) {
+    if std::env::args_os().nth(1).is_some_and(|argument| argument == SUBCOMMAND) {
         return Some(child::run());
     }
-    IS_SERVED.store(true, Ordering::Relaxed);
+    IS_ENTRY_POINT_INSTALLED.store(true, Ordering::Relaxed);
     None
 }
 
 /// The task of a sandboxed child, sent as JSON on its standard input.
 #[derive(Debug, Serialize, Deserialize)]
-pub(crate) enum Order {
+pub(crate) enum SandboxRequest {
     /// Executes `haproxy -c`.
-    Check(Checking),
+    Check(CheckRequest),
     /// Executes HAProxy for a dry run. It serves clients on UNIX sockets and cannot reach anything else.
-    Answer(Answering),
+    Answer(DryRunRequest),
     /// Expands a template and prints the result.
     Expand(Template),
     /// Reports which restrictions the machine supports.
@@ -84,21 +84,21 @@ pub(crate) enum Order {
 
 /// The parameters for running HAProxy on a configuration.
 #[derive(Debug, Serialize, Deserialize)]
-pub(crate) struct Checking {
+pub(crate) struct CheckRequest {
     pub(crate) binary: PathBuf,
     pub(crate) config: PathBuf,
     /// Whether unresolvable server hostnames are errors.
     pub(crate) needs_names: bool,
     /// The files that HAProxy may read.
-    pub(crate) reach: Reach,
-    pub(crate) limits: Limits,
+    pub(crate) reach: ReadAccess,
+    pub(crate) limits: ResourceLimits,
     /// Whether the child must fail if the seccomp filter cannot be installed.
     pub(crate) must_filter: bool,
 }
 
-impl Checking {
+impl CheckRequest {
     /// Builds the `haproxy -c` command.
-    pub(crate) fn haproxy(&self) -> Command {
+    pub(crate) fn haproxy_command(&self) -> Command {
         let mut haproxy = Command::new(&self.binary);
         haproxy.arg("-c").arg("-f").arg(&self.config);
         if !self.needs_names {
@@ -110,15 +110,15 @@ impl Checking {
 
 /// The parameters for running HAProxy in a dry run.
 #[derive(Debug, Serialize, Deserialize)]
-pub(crate) struct Answering {
-    pub(crate) checking: Checking,
+pub(crate) struct DryRunRequest {
+    pub(crate) checking: CheckRequest,
     /// The UNIX sockets to listen on. They must not exist yet.
     pub(crate) sockets: Vec<PathBuf>,
 }
 
-impl Answering {
+impl DryRunRequest {
     /// Builds the command that runs HAProxy in the foreground.
-    fn haproxy(&self) -> Command {
+    fn haproxy_command(&self) -> Command {
         let mut haproxy = Command::new(&self.checking.binary);
         haproxy
             .args(["-db", "-dr", "-f"])
@@ -129,52 +129,52 @@ impl Answering {
 
 /// A launcher of sandboxed children.
 #[derive(Debug, Clone)]
-pub struct Sandbox(Program);
+pub struct Sandbox(Launcher);
 
 #[derive(Debug, Clone)]
-enum Program {
-    This,
-    Other(PathBuf),
-    Absent,
+enum Launcher {
+    CurrentExe,
+    Executable(PathBuf),
+    Disabled,
 }
 
 impl Sandbox {
     /// Returns a sandbox that re-executes the running binary. Requests fail unless its `main` starts with [`serve`].
-    pub fn of_this_program() -> Self {
-        Self(Program::This)
+    pub fn current_exe() -> Self {
+        Self(Launcher::CurrentExe)
     }
 
     /// Returns a sandbox that runs the hafleet binary at `program`, for benchmarks and tests.
-    pub fn of(program: impl Into<PathBuf>) -> Self {
-        Self(Program::Other(program.into()))
+    pub fn with_executable(program: impl Into<PathBuf>) -> Self {
+        Self(Launcher::Executable(program.into()))
     }
 
     /// Disables sandboxing: HAProxy and templates run with this process's privileges. Use it only for trusted input, as
     /// in tests.
     pub fn none() -> Self {
-        Self(Program::Absent)
+        Self(Launcher::Disabled)
     }
 
-    pub(crate) fn is_absent(&self) -> bool {
-        matches!(self.0, Program::Absent)
+    pub(crate) fn is_disabled(&self) -> bool {
+        matches!(self.0, Launcher::Disabled)
     }
 
     /// Builds the command that starts a child with an empty environment.
     pub(crate) fn command(&self) -> io::Result<Command> {
         let program = match &self.0 {
-            Program::Absent => return Err(io::Error::other("the sandbox is disabled")),
-            Program::Other(program) => program,
-            Program::This if !IS_SERVED.load(Ordering::Relaxed) => {
+            Launcher::Disabled => return Err(io::Error::other("the sandbox is disabled")),
+            Launcher::Executable(program) => program,
+            Launcher::CurrentExe if !IS_ENTRY_POINT_INSTALLED.load(Ordering::Relaxed) => {
                 return Err(io::Error::other(
                     "this binary cannot run as a sandbox: its main does not start with sandbox::serve",
                 ));
             }
             // The binary's path may have been replaced by an upgrade, or removed.
-            Program::This => Path::new("/proc/self/exe"),
+            Launcher::CurrentExe => Path::new("/proc/self/exe"),
         };
         let mut command = Command::new(program);
         command
-            .arg(WORD)
+            .arg(SUBCOMMAND)
             .env_clear()
             .stdin(Stdio::piped())
             .stdout(Stdio::piped())
@@ -187,17 +187,17 @@ impl Sandbox {
     /// # Errors
     /// Fails if no child can be started or the mandatory restrictions cannot be applied. No spec can be checked on such
     /// a machine.
-    pub fn layers(&self) -> io::Result<Layers> {
-        if self.is_absent() {
-            return Ok(Layers::default());
+    pub fn layers(&self) -> io::Result<SandboxLayers> {
+        if self.is_disabled() {
+            return Ok(SandboxLayers::default());
         }
-        let layers = self.ask(&Order::Try);
+        let layers = self.run_request(&SandboxRequest::Try);
         layers.map_err(|error| io::Error::other(error.to_string()))
     }
 
     /// Runs a request that does not execute HAProxy, and blocks until the child responds. The child enforces its own
     /// timeout.
-    pub(crate) fn ask<T: DeserializeOwned>(&self, request: &Order) -> Result<T, Unasked> {
+    pub(crate) fn run_request<T: DeserializeOwned>(&self, request: &SandboxRequest) -> Result<T, SandboxError> {
         let mut child = self.command()?.spawn()?;
         // The child reads the whole request before it writes, so this cannot deadlock. If it has already exited, its
         // status explains why.
@@ -206,15 +206,15 @@ impl Sandbox {
         }
         let (mut response, mut stderr) = (Vec::new(), Vec::new());
         if let Some(stdout_pipe) = child.stdout.take() {
-            stdout_pipe.take(MAX_ANSWER).read_to_end(&mut response)?;
+            stdout_pipe.take(MAX_RESPONSE_BYTES).read_to_end(&mut response)?;
         }
         if let Some(stderr_pipe) = child.stderr.take() {
-            stderr_pipe.take(MAX_WORDS).read_to_end(&mut stderr)?;
+            stderr_pipe.take(MAX_STDERR_BYTES).read_to_end(&mut stderr)?;
         }
         let status = child.wait()?;
         if !status.success() {
             let stderr = String::from_utf8_lossy(&stderr);
-            return Err(Unasked::Ended(Ending::of(status, &stderr, TEMPLATE)));
+            return Err(SandboxError::Exited(ExitReason::classify(status, &stderr, TEMPLATE_LIMITS)));
         }
         Ok(serde_json::from_slice(&response).map_err(io::Error::from)?)
     }
@@ -223,21 +223,21 @@ impl Sandbox {
 impl TemplateEngine for Sandbox {
     /// Expands the template in a child, which adds some milliseconds.
     fn expand(&self, template: Template) -> Result<String, TemplateError> {
-        if self.is_absent() {
-            return template.expand_here();
+        if self.is_disabled() {
+            return template.expand_in_process();
         }
-        let response = self.ask(&Order::Expand(template));
-        response.unwrap_or_else(|error| Err(TemplateError::plain(error.to_string())))
+        let response = self.run_request(&SandboxRequest::Expand(template));
+        response.unwrap_or_else(|error| Err(TemplateError::without_line(error.to_string())))
     }
 }
 
 /// The reason why a child returned no response.
 #[derive(Debug, thiserror::Error)]
-pub(crate) enum Unasked {
+pub(crate) enum SandboxError {
     /// The child could not be started, or its response was malformed.
     #[error("failed to run the sandbox process: {0}")]
     NotStarted(#[from] io::Error),
     /// The child exited before it responded.
     #[error("{0}")]
-    Ended(Ending),
+    Exited(ExitReason),
 }

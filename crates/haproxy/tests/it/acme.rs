@@ -1,13 +1,13 @@
 //! ACME HTTP-01 challenges, to which HAProxy responds without the agent.
 
-use hafleet_haproxy::render::ANSWER_TO_ISSUERS;
-use hafleet_model::report::Change;
+use hafleet_haproxy::render::ACME_CHALLENGE_RULES;
+use hafleet_model::report::ApplyMethod;
 use hafleet_model::spec::load;
 
-use crate::sandbox::{Home, apply, rendered, sandboxed};
+use crate::harness::{Home, apply, render_spec, sandboxed};
 use crate::web::curl;
 
-const NAMES: &str = "version: 1\ncertificates: [{names: [www.example.com, '2001:db8::1'], name: www, issuers: [{name: own, directory: 'https://ca.example/dir'}]}]\n";
+const CERTIFICATES: &str = "version: 1\ncertificates: [{names: [www.example.com, '2001:db8::1'], name: www, issuers: [{name: own, directory: 'https://ca.example/dir'}]}]\n";
 
 /// Has raw rules that must precede the challenge response and rules that must follow it. With `zero-warning`, a wrong
 /// order is an error.
@@ -26,7 +26,7 @@ frontends:
 ";
 
 /// Requests a challenge from `host` and returns the status and body.
-fn asked(host: &str) -> (u16, String) {
+fn request_challenge(host: &str) -> (u16, String) {
     let host = format!("Host: {host}");
     let url = "http://127.0.0.1:8080/.well-known/acme-challenge/to_k-en";
     let response = curl(&["-H", &host, url]);
@@ -36,18 +36,18 @@ fn asked(host: &str) -> (u16, String) {
 #[test]
 fn challenge_response_precedes_other_rules_and_needs_no_reload() {
     sandboxed(async || {
-        let (_home, mut proxy) = Home::opened().await;
-        let text = format!("{NAMES}{SPEC}");
+        let (_home, mut proxy) = Home::with_proxy().await;
+        let text = format!("{CERTIFICATES}{SPEC}");
         apply(&mut proxy, &text, 1).await;
-        assert_eq!(asked("www.example.com").0, 403, "the fleet has no account key yet");
-        proxy.inspector().certificates().prove_by(Some("THUMB-1"));
+        assert_eq!(request_challenge("www.example.com").0, 403, "the fleet has no account key yet");
+        proxy.inspector().certificates().set_acme_thumbprint(Some("THUMB-1"));
         let applied = apply(&mut proxy, &text, 1).await;
-        assert_eq!(applied.change, Change::Runtime, "{applied:?}");
+        assert_eq!(applied.change, ApplyMethod::Runtime, "{applied:?}");
         let key_authorization = (200, "to_k-en.THUMB-1".to_owned());
         for host in ["WWW.example.com.:8080", "[2001:db8::1]"] {
-            assert_eq!(asked(host), key_authorization, "{host}");
+            assert_eq!(request_challenge(host), key_authorization, "{host}");
         }
-        assert_eq!(asked("blog.example.com").0, 403, "challenges for other hosts are not intercepted");
+        assert_eq!(request_challenge("blog.example.com").0, 403, "challenges for other hosts are not intercepted");
         assert_eq!(curl(&["http://127.0.0.1:8080/alive"]).status, 200);
     });
 }
@@ -55,8 +55,8 @@ fn challenge_response_precedes_other_rules_and_needs_no_reload() {
 #[test]
 fn templates_and_haproxy_cfg_can_respond_to_challenges() {
     sandboxed(async || {
-        let (_home, mut proxy) = Home::opened().await;
-        proxy.inspector().certificates().prove_by(Some("THUMB-2"));
+        let (_home, mut proxy) = Home::with_proxy().await;
+        proxy.inspector().certificates().set_acme_thumbprint(Some("THUMB-2"));
         let config = |rules: &str| {
             format!(
                 "defaults\n    mode http\n    timeout client 5s\n    timeout server 5s\n    timeout connect 5s\n\
@@ -65,35 +65,35 @@ fn templates_and_haproxy_cfg_can_respond_to_challenges() {
         };
         let spec_with = |field: &str, rules: &str| {
             let text = config(rules).replace('\n', "\n  ");
-            format!("{NAMES}{field}: |\n  {text}")
+            format!("{CERTIFICATES}{field}: |\n  {text}")
         };
-        let lines = ANSWER_TO_ISSUERS.join("\n    ");
+        let lines = ACME_CHALLENGE_RULES.join("\n    ");
         for (revision, text) in [spec_with("template", "{{ acme }}"), spec_with("haproxy_cfg", &lines)]
             .iter()
             .enumerate()
         {
             apply(&mut proxy, text, revision as u64 + 1).await;
             let key_authorization = (200, "to_k-en.THUMB-2".to_owned());
-            assert_eq!(asked("www.example.com"), key_authorization, "{text}");
+            assert_eq!(request_challenge("www.example.com"), key_authorization, "{text}");
         }
         let without_rules = load(&spec_with("haproxy_cfg", "")).unwrap().spec;
         let error = proxy.render(&without_rules).unwrap_err().to_string();
-        assert!(error.contains(ANSWER_TO_ISSUERS[0]), "{error}");
+        assert!(error.contains(ACME_CHALLENGE_RULES[0]), "{error}");
     });
 }
 
 #[test]
 fn missing_port_80_listener_produces_warning() {
     sandboxed(async || {
-        let (_home, proxy) = Home::opened().await;
+        let (_home, proxy) = Home::with_proxy().await;
         let has_warning = async |text: &str| {
-            let rendered = rendered(&proxy, text);
+            let rendered = render_spec(&proxy, text);
             let warnings = proxy.inspector().check(&rendered).await.unwrap();
             warnings
                 .iter()
                 .any(|warning| warning.path == "certificates")
         };
-        let text = format!("{NAMES}{SPEC}");
+        let text = format!("{CERTIFICATES}{SPEC}");
         assert!(has_warning(&text).await);
         assert!(!has_warning(&text.replace("port: 8080", "port: 80")).await);
     });

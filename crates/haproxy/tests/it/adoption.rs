@@ -5,10 +5,10 @@ use std::process::{Command, Stdio};
 use std::time::Duration;
 
 use hafleet_haproxy::{OpenError, Proxy};
-use hafleet_model::report::{Change, DataPlaneHealth};
+use hafleet_model::report::{ApplyMethod, DataPlaneHealth};
 
-use crate::sandbox::{Home, apply, is_running, revision, sandboxed, until, until_alone};
-use crate::web::{application, who};
+use crate::harness::{Home, apply, is_running, revision, sandboxed, wait_until, wait_for_old_processes};
+use crate::web::{spawn_app, served_by};
 
 fn web() -> SocketAddr {
     "127.0.0.1:8080".parse().unwrap()
@@ -26,7 +26,7 @@ fn spec(app: SocketAddr, seconds: u32) -> String {
 fn restarted_agent_adopts_running_haproxy() {
     sandboxed(async || {
         let home = Home::new();
-        let a = application("a").await;
+        let a = spawn_app("a").await;
         let mut proxy = home.open().await;
         let first = apply(&mut proxy, &spec(a, 10), 7).await;
         assert!(
@@ -35,7 +35,7 @@ fn restarted_agent_adopts_running_haproxy() {
         );
         drop(proxy);
         assert_eq!(
-            who(web(), "x", "/").await,
+            served_by(web(), "x", "/").await,
             "a",
             "HAProxy serves without an agent"
         );
@@ -49,13 +49,13 @@ fn restarted_agent_adopts_running_haproxy() {
         );
         assert_eq!(
             apply(&mut proxy, &spec(a, 10), 7).await.change,
-            Change::Nothing
+            ApplyMethod::Nothing
         );
         assert_eq!(
             apply(&mut proxy, &spec(a, 11), 8).await.change,
-            Change::Reload
+            ApplyMethod::Reload
         );
-        until("the old process exits", async || !is_running(first.pid)).await;
+        wait_until("the old process exits", async || !is_running(first.pid)).await;
         proxy.stop(Duration::from_secs(2)).await;
         assert!(!home.path().join("applied.json").exists());
     });
@@ -65,7 +65,7 @@ fn restarted_agent_adopts_running_haproxy() {
 fn haproxy_is_found_without_valid_applied_state() {
     sandboxed(async || {
         let home = Home::new();
-        let a = application("a").await;
+        let a = spawn_app("a").await;
         let mut proxy = home.open().await;
         let mut pid = apply(&mut proxy, &spec(a, 10), 1).await.pid;
         for (sequence, content) in [(2, None), (3, Some("{")), (4, Some("{\"version\": 99}"))] {
@@ -81,9 +81,9 @@ fn haproxy_is_found_without_valid_applied_state() {
             let applied = apply(&mut proxy, &spec(a, 10), sequence).await;
             assert_eq!(
                 (applied.change, applied.plan.reason.as_str()),
-                (Change::Reload, "what HAProxy runs is not known")
+                (ApplyMethod::Reload, "what HAProxy runs is not known")
             );
-            until("the old process exits", async || !is_running(pid)).await;
+            wait_until("the old process exits", async || !is_running(pid)).await;
             pid = applied.pid;
         }
     });
@@ -93,7 +93,7 @@ fn haproxy_is_found_without_valid_applied_state() {
 fn unrecorded_process_is_soft_stopped() {
     sandboxed(async || {
         let home = Home::new();
-        let a = application("a").await;
+        let a = spawn_app("a").await;
         let mut proxy = home.open().await;
         let first = apply(&mut proxy, &spec(a, 10), 1).await;
         drop(proxy);
@@ -114,9 +114,9 @@ fn unrecorded_process_is_soft_stopped() {
         assert_eq!(proxy.applied_revision(), Some(revision(1)));
         assert_eq!(home.config(), original, "the file matches the running process");
         let mut proxy = proxy;
-        until_alone(&mut proxy).await;
+        wait_for_old_processes(&mut proxy).await;
         assert_eq!(proxy.observe().await.pid, Some(first.pid));
-        assert_eq!(who(web(), "x", "/").await, "a");
+        assert_eq!(served_by(web(), "x", "/").await, "a");
     });
 }
 
@@ -147,14 +147,14 @@ fn haproxy_in_container_is_not_adopted() {
                 .await
                 .is_ok()
         };
-        until("the container's HAProxy listens", is_listening).await;
+        wait_until("the container's HAProxy listens", is_listening).await;
         let mut proxy = home.open().await;
         let status = proxy.observe().await;
         assert_eq!(
             (status.health, status.old_processes),
             (DataPlaneHealth::Idle, 0)
         );
-        let a = application("a").await;
+        let a = spawn_app("a").await;
         apply(&mut proxy, &spec(a, 10), 1).await;
         assert!(is_listening().await, "the container's HAProxy was not stopped");
         container.kill().unwrap();
@@ -166,7 +166,7 @@ fn haproxy_in_container_is_not_adopted() {
 fn foreign_process_is_never_signalled() {
     sandboxed(async || {
         let home = Home::new();
-        let a = application("a").await;
+        let a = spawn_app("a").await;
         let mut proxy = home.open().await;
         let first = apply(&mut proxy, &spec(a, 10), 1).await;
         proxy.stop(Duration::from_secs(2)).await;
@@ -183,7 +183,7 @@ fn foreign_process_is_never_signalled() {
         )
         .unwrap();
         let mut proxy = home.open().await;
-        let text = apply_and_read_notes(&home, &mut proxy, &spec(a, 10)).await;
+        let text = apply_and_read_state(&home, &mut proxy, &spec(a, 10)).await;
         let pid = proxy.observe().await.pid.unwrap();
         let haproxy_started = hafleet_haproxy::ProcessId::of(pid).unwrap().started;
         proxy.stop(Duration::from_secs(2)).await;
@@ -208,7 +208,7 @@ fn foreign_process_is_never_signalled() {
         );
         assert_eq!(
             apply(&mut proxy, &spec(a, 10), 2).await.change,
-            Change::Start
+            ApplyMethod::Start
         );
         proxy.stop(Duration::from_secs(2)).await;
         assert!(foreign.try_wait().unwrap().is_none(), "the foreign process still runs");
@@ -217,7 +217,7 @@ fn foreign_process_is_never_signalled() {
     });
 }
 
-async fn apply_and_read_notes(home: &Home, proxy: &mut Proxy, spec: &str) -> String {
+async fn apply_and_read_state(home: &Home, proxy: &mut Proxy, spec: &str) -> String {
     apply(proxy, spec, 1).await;
     std::fs::read_to_string(home.path().join("applied.json")).unwrap()
 }

@@ -3,13 +3,13 @@
 
 use std::net::SocketAddr;
 
-use hafleet_haproxy::render::WITH_BACKENDS;
+use hafleet_haproxy::render::DYNAMIC_BACKENDS_SINCE;
 use hafleet_haproxy::runtime::Command;
-use hafleet_haproxy::{Applied, Proxy, RuntimeSocket};
-use hafleet_model::report::Change;
+use hafleet_haproxy::{ApplyOutcome, Proxy, RuntimeSocket};
+use hafleet_model::report::ApplyMethod;
 
-use crate::sandbox::{Home, apply, sandboxed, until};
-use crate::web::{Traffic, application, who};
+use crate::harness::{Home, apply, sandboxed, wait_until};
+use crate::web::{Traffic, spawn_app, served_by};
 
 const CHECK: &str = "health_check: {type: http, interval: 50ms}";
 
@@ -40,80 +40,80 @@ fn socket(home: &Home, generation: u64) -> RuntimeSocket {
     RuntimeSocket::new(home.path().join(format!("run/haproxy-{generation}.sock")))
 }
 
-fn comes_at_run_time(proxy: &Proxy) -> bool {
-    proxy.binary().version >= WITH_BACKENDS
+fn supports_runtime_backends(proxy: &Proxy) -> bool {
+    proxy.binary().version >= DYNAMIC_BACKENDS_SINCE
 }
 
 #[test]
 fn backend_is_added_and_removed_under_traffic() {
     sandboxed(async || {
-        let (home, mut proxy) = Home::opened().await;
-        let (a, b) = (application("a").await, application("b").await);
+        let (home, mut proxy) = Home::with_proxy().await;
+        let (a, b) = (spawn_app("a").await, spawn_app("b").await);
         let app = ("app", CHECK, a);
         let first = apply(&mut proxy, &spec(&[app]), 1).await;
-        let traffic = Traffic::begin(web(), 4);
-        traffic.flows(20).await;
-        let assert_change = |applied: &Applied, proxy: &Proxy| {
-            let is_runtime_change = applied.change == Change::Runtime && applied.pid == first.pid;
-            assert_eq!(is_runtime_change, comes_at_run_time(proxy), "{applied:?}");
+        let traffic = Traffic::start(web(), 4);
+        traffic.wait_for_responses(20).await;
+        let assert_change = |applied: &ApplyOutcome, proxy: &Proxy| {
+            let is_runtime_change = applied.change == ApplyMethod::Runtime && applied.pid == first.pid;
+            assert_eq!(is_runtime_change, supports_runtime_backends(proxy), "{applied:?}");
         };
 
         let both = spec(&[("new", CHECK, b), app]);
         assert_change(&apply(&mut proxy, &both, 2).await, &proxy);
-        assert_eq!(who(web(), "new.com", "/").await, "b");
+        assert_eq!(served_by(web(), "new.com", "/").await, "b");
         assert!(home.config().contains("\nbackend new\n"));
-        until("the plan is empty", async || {
-            apply(&mut proxy, &both, 2).await.change == Change::Nothing
+        wait_until("the plan is empty", async || {
+            apply(&mut proxy, &both, 2).await.change == ApplyMethod::Nothing
         })
         .await;
 
         assert_change(&apply(&mut proxy, &spec(&[app]), 3).await, &proxy);
-        assert_eq!(who(web(), "new.com", "/").await, "a");
-        if comes_at_run_time(&proxy) {
-            until("the backend is deleted", async || {
+        assert_eq!(served_by(web(), "new.com", "/").await, "a");
+        if supports_runtime_backends(&proxy) {
+            wait_until("the backend is deleted", async || {
                 apply(&mut proxy, &spec(&[app]), 3).await;
                 !socket(&home, 1).backends().await.unwrap().contains("new")
             })
             .await;
             // The name can be reused.
             assert_change(&apply(&mut proxy, &both, 4).await, &proxy);
-            assert_eq!(who(web(), "new.com", "/").await, "b");
+            assert_eq!(served_by(web(), "new.com", "/").await, "b");
         }
-        traffic.flows(20).await;
-        assert_eq!(traffic.end().await, Vec::<String>::new());
+        traffic.wait_for_responses(20).await;
+        assert_eq!(traffic.stop().await, Vec::<String>::new());
     });
 }
 
 #[test]
 fn only_first_backend_of_a_template_needs_reload() {
     sandboxed(async || {
-        let (_home, mut proxy) = Home::opened().await;
-        let a = application("a").await;
+        let (_home, mut proxy) = Home::with_proxy().await;
+        let a = spawn_app("a").await;
         let sticky = "cookie: {name: S}, timeouts: {server: 9s}, error_pages: {'503': <h1>no</h1>}";
         let all = [("app", CHECK, a), ("one", sticky, a), ("two", sticky, a)];
         apply(&mut proxy, &spec(&all[..1]), 1).await;
         let first = apply(&mut proxy, &spec(&all[..2]), 2).await;
-        assert_eq!(first.change, Change::Reload);
-        let reason = match comes_at_run_time(&proxy) {
+        assert_eq!(first.change, ApplyMethod::Reload);
+        let reason = match supports_runtime_backends(&proxy) {
             true => "one is the first of its kind",
             false => "from HAProxy 3.4.4 on",
         };
         assert!(first.plan.reason.contains(reason), "{first:?}");
         let second = apply(&mut proxy, &spec(&all), 3).await;
-        let is_runtime_change = second.change == Change::Runtime;
-        assert_eq!(is_runtime_change, comes_at_run_time(&proxy), "{second:?}");
-        assert_eq!(who(web(), "two.com", "/").await, "a");
+        let is_runtime_change = second.change == ApplyMethod::Runtime;
+        assert_eq!(is_runtime_change, supports_runtime_backends(&proxy), "{second:?}");
+        assert_eq!(served_by(web(), "two.com", "/").await, "a");
     });
 }
 
 #[test]
 fn deleted_backend_is_restored_after_agent_restart() {
     sandboxed(async || {
-        let (home, mut proxy) = Home::opened().await;
-        if !comes_at_run_time(&proxy) {
+        let (home, mut proxy) = Home::with_proxy().await;
+        if !supports_runtime_backends(&proxy) {
             return;
         }
-        let (a, b) = (application("a").await, application("b").await);
+        let (a, b) = (spawn_app("a").await, spawn_app("b").await);
         let app = ("app", CHECK, a);
         let both = spec(&[app, ("new", CHECK, b)]);
         apply(&mut proxy, &spec(&[app]), 1).await;
@@ -121,25 +121,25 @@ fn deleted_backend_is_restored_after_agent_restart() {
         drop(proxy);
         let mut proxy = home.open().await;
         let unchanged = apply(&mut proxy, &both, 2).await;
-        assert_eq!(unchanged.change, Change::Nothing, "{unchanged:?}");
+        assert_eq!(unchanged.change, ApplyMethod::Nothing, "{unchanged:?}");
         let commands = "unpublish backend new;set server new/one state maint;del server new/one;del backend new";
         for command in commands.split(';') {
             let arguments: Vec<_> = command.split(' ').collect();
             let command = Command::new(&arguments).unwrap();
-            socket(&home, 1).ask(&command).await.unwrap();
+            socket(&home, 1).query(&command).await.unwrap();
         }
         let repaired = apply(&mut proxy, &both, 2).await;
-        assert_eq!(repaired.change, Change::Runtime, "{repaired:?}");
+        assert_eq!(repaired.change, ApplyMethod::Runtime, "{repaired:?}");
         assert_eq!(repaired.plan.drift, ["backend new was removed"]);
-        assert_eq!(who(web(), "new.com", "/").await, "b");
+        assert_eq!(served_by(web(), "new.com", "/").await, "b");
     });
 }
 
 #[test]
 fn hostname_server_is_added_at_runtime_and_survives_reload() {
     sandboxed(async || {
-        let (_home, mut proxy) = Home::opened().await;
-        let port = application("a").await.port();
+        let (_home, mut proxy) = Home::with_proxy().await;
+        let port = spawn_app("a").await.port();
         let text = |servers: &str, seconds: u8| {
             format!(
                 "version: 1\nfrontends: [{{name: web, binds: [{{port: 8080}}], timeouts: {{client: {seconds}s}}, default_backend: app}}]\n\
@@ -149,19 +149,19 @@ fn hostname_server_is_added_at_runtime_and_survives_reload() {
         let named = format!("{{name: a, address: localhost, port: {port}, weight: 7}}");
         apply(&mut proxy, &text("", 9), 1).await;
         for (seconds, change) in [
-            (9, Change::Runtime),
-            (9, Change::Nothing),
-            (8, Change::Reload),
+            (9, ApplyMethod::Runtime),
+            (9, ApplyMethod::Nothing),
+            (8, ApplyMethod::Reload),
         ] {
             let applied = apply(&mut proxy, &text(&named, seconds), 2).await;
             assert_eq!(applied.change, change, "{applied:?}");
-            assert_eq!(who(web(), "x", "/").await, "a");
+            assert_eq!(served_by(web(), "x", "/").await, "a");
         }
         let unknown = "{name: b, address: none.invalid, port: 80}";
         let applied = apply(&mut proxy, &text(&format!("{named}, {unknown}"), 8), 3).await;
         assert_eq!(
             applied.change,
-            Change::Reload,
+            ApplyMethod::Reload,
             "an unresolvable hostname is left to HAProxy"
         );
     });

@@ -5,16 +5,16 @@ use std::net::SocketAddr;
 use std::time::{Duration, SystemTime};
 
 use hafleet_haproxy::{BlockError, Blocker};
-use hafleet_model::report::Change;
+use hafleet_model::report::ApplyMethod;
 use hafleet_model::spec::Network;
 use rustix::process::Signal;
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::{TcpSocket, TcpStream};
 
-use crate::sandbox::{Home, apply, is_running, kill, sandboxed, until};
-use crate::web::application;
+use crate::harness::{Home, apply, is_running, kill, sandboxed, wait_until};
+use crate::web::spawn_app;
 
-const BLOCKED: &str = "127.0.0.5";
+const BLOCKED_CLIENT: &str = "127.0.0.5";
 
 /// Builds a spec with an HTTP and a TCP frontend. With `zero-warning`, any warning is an error.
 fn spec(server: SocketAddr, timeout: &str) -> String {
@@ -46,7 +46,7 @@ fn networks(texts: &[&str]) -> BTreeSet<Network> {
 }
 
 /// Connects to `port` from the address `client`.
-async fn connection(client: &str, port: u16) -> TcpStream {
+async fn connect_from(client: &str, port: u16) -> TcpStream {
     let socket = TcpSocket::new_v4().unwrap();
     let from = SocketAddr::new(client.parse().unwrap(), 0);
     socket.bind(from).unwrap();
@@ -55,7 +55,7 @@ async fn connection(client: &str, port: u16) -> TcpStream {
 }
 
 /// Sends a request on `stream` and returns the status, or 0 if there is no response.
-async fn status(stream: &mut TcpStream) -> u16 {
+async fn request_status(stream: &mut TcpStream) -> u16 {
     let written = stream.write_all(b"GET / HTTP/1.1\r\nHost: x\r\n\r\n").await;
     let mut response = vec![0; 4096];
     let read = stream.read(&mut response).await;
@@ -65,46 +65,46 @@ async fn status(stream: &mut TcpStream) -> u16 {
     status.map_or(0, |status| status.parse().unwrap())
 }
 
-async fn asked(client: &str, port: u16) -> u16 {
-    status(&mut connection(client, port).await).await
+async fn status_from(client: &str, port: u16) -> u16 {
+    request_status(&mut connect_from(client, port).await).await
 }
 
 #[test]
 fn block_applies_immediately_and_survives_reload_and_restart() {
     sandboxed(async || {
-        let (home, mut proxy) = Home::opened().await;
-        let server = application("a").await;
+        let (home, mut proxy) = Home::with_proxy().await;
+        let server = spawn_app("a").await;
         let first = apply(&mut proxy, &spec(server, "5s"), 1).await;
         let blocker = Blocker::new(proxy.inspector());
-        let mut keep_alive = connection(BLOCKED, 8080).await;
-        assert_eq!(status(&mut keep_alive).await, 200);
-        let blocked = networks(&[BLOCKED, "198.51.100.0/24"]);
+        let mut keep_alive = connect_from(BLOCKED_CLIENT, 8080).await;
+        assert_eq!(request_status(&mut keep_alive).await, 200);
+        let blocked = networks(&[BLOCKED_CLIENT, "198.51.100.0/24"]);
         blocker.block(&blocked).await.unwrap();
-        assert_eq!(status(&mut keep_alive).await, 403, "on an open connection");
-        assert_eq!(asked(BLOCKED, 8080).await, 403);
-        assert_eq!(asked(BLOCKED, 8081).await, 0, "the TCP connection is closed");
-        assert_eq!(asked("127.0.0.6", 8080).await, 200);
-        assert_eq!(asked("127.0.0.6", 8081).await, 200);
+        assert_eq!(request_status(&mut keep_alive).await, 403, "on an open connection");
+        assert_eq!(status_from(BLOCKED_CLIENT, 8080).await, 403);
+        assert_eq!(status_from(BLOCKED_CLIENT, 8081).await, 0, "the TCP connection is closed");
+        assert_eq!(status_from("127.0.0.6", 8080).await, 200);
+        assert_eq!(status_from("127.0.0.6", 8081).await, 200);
         let count = async || {
-            let (rejections, _) = blocker.refused().await;
-            rejections.get(&BLOCKED.parse().unwrap()).copied()
+            let (rejections, _) = blocker.counts().await;
+            rejections.get(&BLOCKED_CLIENT.parse().unwrap()).copied()
         };
         assert_eq!(count().await, Some(3));
-        assert_eq!(asked(BLOCKED, 8080).await, 403);
+        assert_eq!(status_from(BLOCKED_CLIENT, 8080).await, 403);
 
         let reloaded = apply(&mut proxy, &spec(server, "6s"), 2).await;
-        assert_eq!(reloaded.change, Change::Reload, "{reloaded:?}");
-        assert_eq!(asked(BLOCKED, 8080).await, 403);
+        assert_eq!(reloaded.change, ApplyMethod::Reload, "{reloaded:?}");
+        assert_eq!(status_from(BLOCKED_CLIENT, 8080).await, 403);
         assert_eq!(count().await, Some(5));
         // An HAProxy started manually from the file also blocks the client.
         kill(reloaded.pid, Signal::KILL);
-        until("HAProxy exits", async || !is_running(reloaded.pid)).await;
+        wait_until("HAProxy exits", async || !is_running(reloaded.pid)).await;
         let started = std::process::Command::new("haproxy")
             .args(["-D", "-f"])
             .arg(home.path().join("haproxy.cfg"))
             .status();
         assert!(started.unwrap().success());
-        assert_eq!(asked(BLOCKED, 8080).await, 403);
+        assert_eq!(status_from(BLOCKED_CLIENT, 8080).await, 403);
         assert_ne!(first.pid, reloaded.pid);
     });
 }
@@ -112,14 +112,14 @@ fn block_applies_immediately_and_survives_reload_and_restart() {
 #[test]
 fn unblocking_works_and_haproxy_cfg_needs_block_rule() {
     sandboxed(async || {
-        let (_home, mut proxy) = Home::opened().await;
-        let server = application("a").await;
+        let (_home, mut proxy) = Home::with_proxy().await;
+        let server = spawn_app("a").await;
         apply(&mut proxy, &spec(server, "5s"), 1).await;
         let blocker = Blocker::new(proxy.inspector());
         blocker.block(&networks(&["127.0.0.0/29"])).await.unwrap();
-        assert_eq!(asked(BLOCKED, 8080).await, 403);
+        assert_eq!(status_from(BLOCKED_CLIENT, 8080).await, 403);
         blocker.block(&BTreeSet::new()).await.unwrap();
-        assert_eq!(asked(BLOCKED, 8080).await, 200);
+        assert_eq!(status_from(BLOCKED_CLIENT, 8080).await, 200);
         let haproxy_cfg_spec = |rule: &str| {
             format!(
                 "version: 1\nhaproxy_cfg: |\n  defaults\n    mode http\n    timeout client 5s\n    timeout server 5s\n    timeout connect 5s\n  \
@@ -127,22 +127,22 @@ fn unblocking_works_and_haproxy_cfg_needs_block_rule() {
             )
         };
         apply(&mut proxy, &haproxy_cfg_spec(""), 2).await;
-        let result = blocker.block(&networks(&[BLOCKED])).await;
-        let rule = hafleet_haproxy::render::REFUSAL_OF_BLOCKED[0];
-        let BlockError::NotAsked = result.unwrap_err() else {
+        let result = blocker.block(&networks(&[BLOCKED_CLIENT])).await;
+        let rule = hafleet_haproxy::render::BLOCKLIST_DENY_RULES[0];
+        let BlockError::NoBlockRule = result.unwrap_err() else {
             panic!("expected an error, because no rule uses the blocklist map");
         };
         apply(&mut proxy, &haproxy_cfg_spec(rule), 3).await;
-        blocker.block(&networks(&[BLOCKED])).await.unwrap();
-        assert_eq!(asked(BLOCKED, 8080).await, 403);
+        blocker.block(&networks(&[BLOCKED_CLIENT])).await.unwrap();
+        assert_eq!(status_from(BLOCKED_CLIENT, 8080).await, 403);
     });
 }
 
 #[test]
 fn updated_deny_file_needs_no_reload() {
     sandboxed(async || {
-        let (home, mut proxy) = Home::opened().await;
-        let server = application("a").await;
+        let (home, mut proxy) = Home::with_proxy().await;
+        let server = spawn_app("a").await;
         let list = home.path().join("denied.txt");
         let write = |text: &str| {
             std::fs::write(&list, text).unwrap();
@@ -157,24 +157,24 @@ fn updated_deny_file_needs_no_reload() {
         );
         let spec = spec(server, "5s").replacen("default_backend: app", &deny_rule, 1);
         let first = apply(&mut proxy, &spec, 1).await;
-        assert_eq!(asked(BLOCKED, 8080).await, 200);
+        assert_eq!(status_from(BLOCKED_CLIENT, 8080).await, 200);
         let longer: String = (0..100_000_u32)
             .map(|number| format!("{}\n", std::net::Ipv4Addr::from(0xc000_0000 + number)))
             .collect();
-        write(&format!("# from a feed\n{longer}{BLOCKED}\n"));
+        write(&format!("# from a feed\n{longer}{BLOCKED_CLIENT}\n"));
         let applied = apply(&mut proxy, &spec, 1).await;
         assert_eq!(
             (applied.change, applied.pid),
-            (Change::Runtime, first.pid),
+            (ApplyMethod::Runtime, first.pid),
             "{applied:?}"
         );
-        assert_eq!(asked(BLOCKED, 8080).await, 403);
-        assert_eq!(asked("127.0.0.6", 8080).await, 200);
+        assert_eq!(status_from(BLOCKED_CLIENT, 8080).await, 403);
+        assert_eq!(status_from("127.0.0.6", 8080).await, 200);
         let again = apply(&mut proxy, &spec, 1).await;
-        assert_eq!(again.change, Change::Nothing, "{again:?}");
+        assert_eq!(again.change, ApplyMethod::Nothing, "{again:?}");
         write("nowhere\n");
         let rejected = apply(&mut proxy, &spec, 1).await;
-        assert_eq!(rejected.change, Change::Nothing, "{rejected:?}");
-        assert_eq!(asked(BLOCKED, 8080).await, 403);
+        assert_eq!(rejected.change, ApplyMethod::Nothing, "{rejected:?}");
+        assert_eq!(status_from(BLOCKED_CLIENT, 8080).await, 403);
     });
 }

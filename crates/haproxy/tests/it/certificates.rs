@@ -3,15 +3,15 @@
 use std::net::SocketAddr;
 use std::process::Command;
 
-use hafleet_haproxy::render::WITH_BACKENDS;
+use hafleet_haproxy::render::DYNAMIC_BACKENDS_SINCE;
 use hafleet_haproxy::runtime::Command as Words;
 use hafleet_haproxy::{CheckError, FleetCertificate, Proxy, RuntimeSocket};
-use hafleet_model::report::Change;
+use hafleet_model::report::ApplyMethod;
 use hafleet_model::secrets::{CertificateName, Confidential};
 
-use crate::last::go_down;
-use crate::sandbox::{Home, apply, is_running, rendered, revision, sandboxed, until};
-use crate::web::{application, who};
+use crate::restore::simulate_reboot;
+use crate::harness::{Home, apply, is_running, render_spec, revision, sandboxed, wait_until};
+use crate::web::{spawn_app, served_by};
 
 /// Generates a certificate for `subject`, with its key and the SHA-1 fingerprint that HAProxy reports.
 fn certificate(home: &Home, name: &str, subject: &str) -> FleetCertificate {
@@ -39,12 +39,12 @@ fn certificate(home: &Home, name: &str, subject: &str) -> FleetCertificate {
 }
 
 /// Returns the common name of the certificate served for an unknown SNI.
-async fn shown(port: u16) -> String {
-    shown_for(port, "other.test").await
+async fn served_cn(port: u16) -> String {
+    served_cn_for(port, "other.test").await
 }
 
 /// Returns the common name of the certificate served for the SNI `host`.
-async fn shown_for(port: u16, host: &str) -> String {
+async fn served_cn_for(port: u16, host: &str) -> String {
     let target = format!("127.0.0.1:{port}");
     let output = tokio::process::Command::new("openssl")
         .args(["s_client", "-connect", &target, "-servername", host])
@@ -66,42 +66,42 @@ fn spec(certificates: &str, extra: &str, app: SocketAddr) -> String {
     )
 }
 
-fn hold(proxy: &Proxy, certificates: &[&FleetCertificate]) {
+fn store(proxy: &Proxy, certificates: &[&FleetCertificate]) {
     let certificates = certificates.iter().map(|certificate| (*certificate).clone()).collect();
-    proxy.inspector().certificates().hold(certificates).unwrap();
+    proxy.inspector().certificates().store(certificates).unwrap();
 }
 
 #[test]
 fn a_certificate_is_replaced_in_the_running_process() {
     sandboxed(async || {
-        let (home, mut proxy) = Home::opened().await;
-        let app = application("a").await;
+        let (home, mut proxy) = Home::with_proxy().await;
+        let app = spawn_app("a").await;
         let one = certificate(&home, "www.pem", "one.example.com");
         let text = spec("www.pem", "", app);
-        hold(&proxy, &[&one]);
+        store(&proxy, &[&one]);
         let first = apply(&mut proxy, &text, 1).await;
-        assert_eq!(first.change, Change::Start);
-        assert_eq!(shown(8443).await, "one.example.com");
-        assert_eq!(apply(&mut proxy, &text, 1).await.change, Change::Nothing);
+        assert_eq!(first.change, ApplyMethod::Start);
+        assert_eq!(served_cn(8443).await, "one.example.com");
+        assert_eq!(apply(&mut proxy, &text, 1).await.change, ApplyMethod::Nothing);
 
         let two = certificate(&home, "www.pem", "two.example.com");
-        hold(&proxy, &[&two]);
+        store(&proxy, &[&two]);
         let replaced = apply(&mut proxy, &text, 1).await;
         assert_eq!(
             (replaced.change, replaced.pid),
-            (Change::Runtime, first.pid)
+            (ApplyMethod::Runtime, first.pid)
         );
-        assert_eq!(shown(8443).await, "two.example.com");
+        assert_eq!(served_cn(8443).await, "two.example.com");
 
         // Restore the first certificate without the agent's knowledge.
         let socket = RuntimeSocket::new(home.path().join("run/haproxy-1.sock"));
         let path = home.path().join("certificates/www.pem");
         let path = path.display().to_string();
         socket.replace_certificate(&path, &one.pem).await.unwrap();
-        assert_eq!(shown(8443).await, "one.example.com");
+        assert_eq!(served_cn(8443).await, "one.example.com");
         let repaired = apply(&mut proxy, &text, 1).await;
-        assert_eq!((repaired.change, repaired.pid), (Change::Runtime, first.pid));
-        assert_eq!(shown(8443).await, "two.example.com");
+        assert_eq!((repaired.change, repaired.pid), (ApplyMethod::Runtime, first.pid));
+        assert_eq!(served_cn(8443).await, "two.example.com");
 
         // A process started from the files also has the new certificate.
         let reloaded = apply(
@@ -110,27 +110,27 @@ fn a_certificate_is_replaced_in_the_running_process() {
             2,
         )
         .await;
-        assert_eq!(reloaded.change, Change::Reload);
-        assert_eq!(shown(8443).await, "two.example.com");
-        until("the old process exits", async || !is_running(first.pid)).await;
+        assert_eq!(reloaded.change, ApplyMethod::Reload);
+        assert_eq!(served_cn(8443).await, "two.example.com");
+        wait_until("the old process exits", async || !is_running(first.pid)).await;
     });
 }
 
 #[test]
 fn bind_certificates_change_at_runtime_where_supported() {
     sandboxed(async || {
-        let (home, mut proxy) = Home::opened().await;
-        let app = application("a").await;
+        let (home, mut proxy) = Home::with_proxy().await;
+        let app = spawn_app("a").await;
         let all = ["a", "b", "c"].map(|name| certificate(&home, name, &format!("{name}.test")));
-        hold(&proxy, &all.each_ref());
-        let supports_runtime = proxy.binary().version >= WITH_BACKENDS;
+        store(&proxy, &all.each_ref());
+        let supports_runtime = proxy.binary().version >= DYNAMIC_BACKENDS_SINCE;
         let runtime_if_supported = if supports_runtime {
-            Change::Runtime
+            ApplyMethod::Runtime
         } else {
-            Change::Reload
+            ApplyMethod::Reload
         };
         let served = async || {
-            let (b, c) = (shown_for(8443, "b.test"), shown_for(8443, "c.test"));
+            let (b, c) = (served_cn_for(8443, "b.test"), served_cn_for(8443, "c.test"));
             [b.await, c.await]
         };
         apply(&mut proxy, &spec("a", "", app), 1).await;
@@ -138,8 +138,8 @@ fn bind_certificates_change_at_runtime_where_supported() {
             ("a, b", runtime_if_supported, ["b.test", "a.test"]),
             ("a, c", runtime_if_supported, ["a.test", "c.test"]),
             ("a, c, b", runtime_if_supported, ["b.test", "c.test"]),
-            ("a, b, c", Change::Reload, ["b.test", "c.test"]),
-            ("b", Change::Reload, ["b.test", "b.test"]),
+            ("a, b, c", ApplyMethod::Reload, ["b.test", "c.test"]),
+            ("b", ApplyMethod::Reload, ["b.test", "b.test"]),
             ("b, c", runtime_if_supported, ["b.test", "c.test"]),
         ] {
             let text = spec(list, "", app);
@@ -147,7 +147,7 @@ fn bind_certificates_change_at_runtime_where_supported() {
             assert_eq!(applied.change, change, "{list}: {applied:?}");
             assert_eq!(served().await, expected, "{list}");
             let again = apply(&mut proxy, &text, 2).await;
-            assert_eq!(again.change, Change::Nothing, "{list}: {again:?}");
+            assert_eq!(again.change, ApplyMethod::Nothing, "{list}: {again:?}");
         }
         if !supports_runtime {
             return;
@@ -157,15 +157,15 @@ fn bind_certificates_change_at_runtime_where_supported() {
         drop(proxy);
         let socket = RuntimeSocket::new(home.path().join("run/haproxy-3.sock"));
         let lists = Words::new(&["show", "ssl", "crt-list"]).unwrap();
-        let list = socket.ask(&lists).await.unwrap();
+        let list = socket.query(&lists).await.unwrap();
         let file = home.path().join("certificates/c").display().to_string();
         let remove = Words::new(&["del", "ssl", "crt-list", list.trim(), &file]).unwrap();
-        socket.ask(&remove).await.unwrap();
+        socket.query(&remove).await.unwrap();
         assert_eq!(served().await, ["b.test", "b.test"]);
         let mut proxy = home.open().await;
-        hold(&proxy, &all.each_ref());
+        store(&proxy, &all.each_ref());
         let repaired = apply(&mut proxy, &spec("b, c", "", app), 2).await;
-        assert_eq!(repaired.change, Change::Runtime, "{repaired:?}");
+        assert_eq!(repaired.change, ApplyMethod::Runtime, "{repaired:?}");
         assert_eq!(served().await, ["b.test", "c.test"]);
     });
 }
@@ -173,14 +173,14 @@ fn bind_certificates_change_at_runtime_where_supported() {
 #[test]
 fn missing_crt_list_entry_does_not_block_other_binds() {
     sandboxed(async || {
-        let (home, mut proxy) = Home::opened().await;
-        let app = application("a").await;
+        let (home, mut proxy) = Home::with_proxy().await;
+        let app = spawn_app("a").await;
         let names: Vec<_> = (0..17).map(|number| format!("c{number}")).collect();
         let all: Vec<_> = names
             .iter()
             .map(|name| certificate(&home, name, "a.test"))
             .collect();
-        hold(&proxy, &all.iter().collect::<Vec<_>>());
+        store(&proxy, &all.iter().collect::<Vec<_>>());
         let text = spec(&names.join(", "), "", app);
         let first = apply(
             &mut proxy,
@@ -189,17 +189,17 @@ fn missing_crt_list_entry_does_not_block_other_binds() {
         )
         .await;
         let file = home.path().join("certificates/c9");
-        go_down(proxy, first.pid, &file).await;
+        simulate_reboot(proxy, first.pid, &file).await;
         std::fs::remove_file(&file).unwrap();
 
         let mut proxy = home.open().await;
         let restart = proxy.restore_last().await.unwrap().unwrap();
-        assert!(restart.left_out.join("\n").contains("c9"), "{restart:?}");
-        assert_eq!(who(([127, 0, 0, 1], 8080).into(), "x", "/").await, "a");
+        assert!(restart.omitted.join("\n").contains("c9"), "{restart:?}");
+        assert_eq!(served_by(([127, 0, 0, 1], 8080).into(), "x", "/").await, "a");
         drop(proxy);
         let mut proxy = home.open().await;
         assert_eq!(
-            proxy.complete_last().await.unwrap(),
+            proxy.restore_omitted().await.unwrap(),
             None,
             "the certificate is still missing"
         );
@@ -210,71 +210,71 @@ fn missing_crt_list_entry_does_not_block_other_binds() {
 fn restarted_agent_replaces_changed_certificate() {
     sandboxed(async || {
         let home = Home::new();
-        let app = application("a").await;
+        let app = spawn_app("a").await;
         let text = spec("www.pem", "", app);
         let (one, two) = (
             certificate(&home, "www.pem", "one.example.com"),
             certificate(&home, "www.pem", "two.example.com"),
         );
         let mut proxy = home.open().await;
-        hold(&proxy, &[&one]);
+        store(&proxy, &[&one]);
         let first = apply(&mut proxy, &text, 1).await;
         drop(proxy);
         let mut proxy = home.open().await;
-        hold(&proxy, &[&two]);
+        store(&proxy, &[&two]);
         let replaced = apply(&mut proxy, &text, 1).await;
         assert_eq!(
             (replaced.change, replaced.pid),
-            (Change::Runtime, first.pid)
+            (ApplyMethod::Runtime, first.pid)
         );
-        assert_eq!(shown(8443).await, "two.example.com");
+        assert_eq!(served_cn(8443).await, "two.example.com");
     });
 }
 
 #[test]
 fn rejected_spec_does_not_block_certificate_refresh() {
     sandboxed(async || {
-        let (home, mut proxy) = Home::opened().await;
-        let app = application("a").await;
+        let (home, mut proxy) = Home::with_proxy().await;
+        let app = spawn_app("a").await;
         let text = spec("www.pem", "", app);
-        hold(&proxy, &[&certificate(&home, "www.pem", "one.example.com")]);
+        store(&proxy, &[&certificate(&home, "www.pem", "one.example.com")]);
         let first = apply(&mut proxy, &text, 1).await;
         assert!(proxy.refresh_certificates().await.unwrap().is_empty());
 
-        hold(&proxy, &[&certificate(&home, "www.pem", "two.example.com")]);
+        store(&proxy, &[&certificate(&home, "www.pem", "two.example.com")]);
         let broken = spec("www.pem", ", raw: [nonsense]", app);
-        let result = proxy.apply(&rendered(&proxy, &broken), revision(2)).await;
+        let result = proxy.apply(&render_spec(&proxy, &broken), revision(2)).await;
         assert!(result.is_err(), "{result:?}");
-        assert_eq!(shown(8443).await, "one.example.com");
+        assert_eq!(served_cn(8443).await, "one.example.com");
         assert_eq!(proxy.refresh_certificates().await.unwrap(), ["www.pem"]);
-        assert_eq!(shown(8443).await, "two.example.com");
+        assert_eq!(served_cn(8443).await, "two.example.com");
         let unchanged = apply(&mut proxy, &text, 1).await;
-        assert_eq!((unchanged.change, unchanged.pid), (Change::Nothing, first.pid));
+        assert_eq!((unchanged.change, unchanged.pid), (ApplyMethod::Nothing, first.pid));
     });
 }
 
 #[test]
 fn fleet_certificate_overrides_node_file() {
     sandboxed(async || {
-        let (home, mut proxy) = Home::opened().await;
-        let app = application("a").await;
+        let (home, mut proxy) = Home::with_proxy().await;
+        let app = spawn_app("a").await;
         let file = certificate(&home, "www.pem", "file.example.com");
         let on_node = home.path().join("certs/www.pem");
         std::fs::write(&on_node, file.pem.expose()).unwrap();
         let text = spec("www.pem", "", app);
         apply(&mut proxy, &text, 1).await;
-        assert_eq!(shown(8443).await, "file.example.com");
+        assert_eq!(served_cn(8443).await, "file.example.com");
 
         let fleet_certificate = certificate(&home, "www.pem", "fleet.example.com");
-        hold(&proxy, &[&fleet_certificate]);
+        store(&proxy, &[&fleet_certificate]);
         let overridden = apply(&mut proxy, &text, 1).await;
-        assert_eq!(overridden.change, Change::Reload, "the fleet's file was never loaded");
-        assert_eq!(shown(8443).await, "fleet.example.com");
+        assert_eq!(overridden.change, ApplyMethod::Reload, "the fleet's file was never loaded");
+        assert_eq!(served_cn(8443).await, "fleet.example.com");
 
-        hold(&proxy, &[]);
+        store(&proxy, &[]);
         let reverted = apply(&mut proxy, &text, 1).await;
-        assert_eq!(reverted.change, Change::Reload);
-        assert_eq!(shown(8443).await, "file.example.com");
+        assert_eq!(reverted.change, ApplyMethod::Reload);
+        assert_eq!(served_cn(8443).await, "file.example.com");
         let remaining = std::fs::read_dir(home.path().join("certificates")).unwrap();
         assert_eq!(remaining.count(), 0, "the fleet's files are removed");
         assert!(on_node.exists());
@@ -284,10 +284,10 @@ fn fleet_certificate_overrides_node_file() {
 #[test]
 fn certificate_too_large_for_runtime_api_is_still_served() {
     sandboxed(async || {
-        let (home, mut proxy) = Home::opened().await;
-        let app = application("a").await;
+        let (home, mut proxy) = Home::with_proxy().await;
+        let app = spawn_app("a").await;
         let text = spec("www.pem", "", app);
-        hold(&proxy, &[&certificate(&home, "www.pem", "one.example.com")]);
+        store(&proxy, &[&certificate(&home, "www.pem", "one.example.com")]);
         let first = apply(&mut proxy, &text, 1).await;
         let mut long = certificate(&home, "www.pem", "two.example.com");
         let chain: String = (0..40)
@@ -298,20 +298,20 @@ fn certificate_too_large_for_runtime_api_is_still_served() {
             })
             .collect();
         long.pem = Confidential::new(format!("{}{chain}", long.pem.expose()));
-        hold(&proxy, &[&long]);
+        store(&proxy, &[&long]);
         let applied = apply(&mut proxy, &text, 1).await;
         // Versions after 3.2 have a larger command buffer and accept it at runtime.
-        let is_runtime_change = applied.change == Change::Runtime && applied.pid == first.pid;
-        let is_reloaded = applied.change == Change::Reload && applied.pid != first.pid;
+        let is_runtime_change = applied.change == ApplyMethod::Runtime && applied.pid == first.pid;
+        let is_reloaded = applied.change == ApplyMethod::Reload && applied.pid != first.pid;
         assert!(is_runtime_change || is_reloaded, "{applied:?}");
-        assert_eq!(shown(8443).await, "two.example.com");
+        assert_eq!(served_cn(8443).await, "two.example.com");
     });
 }
 
 #[test]
 fn certificate_is_validated_before_it_is_stored() {
     sandboxed(async || {
-        let (home, proxy) = Home::opened().await;
+        let (home, proxy) = Home::with_proxy().await;
         let inspector = proxy.inspector();
         let good = certificate(&home, "www.pem", "one.example.com");
         inspector.check_certificate(&good.pem).await.unwrap();

@@ -3,19 +3,19 @@
 
 use hafleet_haproxy::runtime::{AdminState, Command};
 use hafleet_haproxy::{Proxy, RuntimeSocket};
-use hafleet_model::report::Change;
+use hafleet_model::report::ApplyMethod;
 use rustix::process::Signal;
 
-use crate::sandbox::{Home, apply, is_running, kill, rendered, revision, sandboxed, until};
-use crate::web::{application, who};
+use crate::harness::{Home, apply, is_running, kill, render_spec, revision, sandboxed, wait_until};
+use crate::web::{spawn_app, served_by};
 
 fn socket(home: &Home, generation: u64) -> RuntimeSocket {
     RuntimeSocket::new(home.path().join(format!("run/haproxy-{generation}.sock")))
 }
 
-async fn tell(socket: &RuntimeSocket, command: &str) {
+async fn run_command(socket: &RuntimeSocket, command: &str) {
     let arguments: Vec<_> = command.split(' ').collect();
-    socket.tell(&Command::new(&arguments).unwrap()).await.unwrap();
+    socket.execute(&Command::new(&arguments).unwrap()).await.unwrap();
 }
 
 fn spec(app: u16) -> String {
@@ -29,11 +29,11 @@ fn spec(app: u16) -> String {
 #[test]
 fn changed_limits_and_checks_are_repaired_and_reported() {
     sandboxed(async || {
-        let (home, mut proxy) = Home::opened().await;
-        let app = application("a").await.port();
+        let (home, mut proxy) = Home::with_proxy().await;
+        let app = spawn_app("a").await.port();
         let first = apply(&mut proxy, &spec(app), 1).await;
         let unchanged = apply(&mut proxy, &spec(app), 1).await;
-        assert_eq!(unchanged.change, Change::Nothing, "{unchanged:?}");
+        assert_eq!(unchanged.change, ApplyMethod::Nothing, "{unchanged:?}");
         let changes = [
             (
                 "set maxconn frontend web 5",
@@ -61,7 +61,7 @@ fn changed_limits_and_checks_are_repaired_and_reported() {
         let mut expected_drift = Vec::new();
         for (manual_command, expected) in changes {
             let command: Vec<_> = manual_command.split(' ').collect();
-            match running.tell(&Command::new(&command).unwrap()).await {
+            match running.execute(&Command::new(&command).unwrap()).await {
                 Ok(()) => expected_drift.push(expected),
                 // Some versions, including 3.4.7, reject `check-addr`.
                 Err(error) => assert!(manual_command.contains("check-addr"), "{error}"),
@@ -69,7 +69,7 @@ fn changed_limits_and_checks_are_repaired_and_reported() {
         }
         let applied = apply(&mut proxy, &spec(app), 1).await;
         let outcome = (applied.change, applied.pid);
-        assert_eq!(outcome, (Change::Runtime, first.pid), "{applied:?}");
+        assert_eq!(outcome, (ApplyMethod::Runtime, first.pid), "{applied:?}");
         let drift = proxy.drift();
         for expected in &expected_drift {
             assert!(
@@ -79,7 +79,7 @@ fn changed_limits_and_checks_are_repaired_and_reported() {
         }
         assert_eq!(drift.len(), expected_drift.len(), "{drift:?}");
         let unchanged = apply(&mut proxy, &spec(app), 1).await;
-        assert_eq!(unchanged.change, Change::Nothing, "{unchanged:?}");
+        assert_eq!(unchanged.change, ApplyMethod::Nothing, "{unchanged:?}");
         let info = running.info().await.unwrap();
         assert!(info.max_connections > 50);
     });
@@ -88,22 +88,22 @@ fn changed_limits_and_checks_are_repaired_and_reported() {
 #[test]
 fn shut_down_frontend_is_repaired_by_reload() {
     sandboxed(async || {
-        let (home, mut proxy) = Home::opened().await;
-        let app = application("a").await;
+        let (home, mut proxy) = Home::with_proxy().await;
+        let app = spawn_app("a").await;
         apply(&mut proxy, &spec(app.port()), 1).await;
-        tell(&socket(&home, 1), "shutdown frontend web").await;
+        run_command(&socket(&home, 1), "shutdown frontend web").await;
         let applied = apply(&mut proxy, &spec(app.port()), 1).await;
-        assert_eq!(applied.change, Change::Reload);
+        assert_eq!(applied.change, ApplyMethod::Reload);
         assert!(applied.plan.reason.contains("frontend web was shut down"));
-        assert_eq!(who("127.0.0.1:8080".parse().unwrap(), "x", "/").await, "a");
+        assert_eq!(served_by("127.0.0.1:8080".parse().unwrap(), "x", "/").await, "a");
     });
 }
 
 #[test]
 fn admin_states_survive_restarts_and_are_not_drift() {
     sandboxed(async || {
-        let (home, mut proxy) = Home::opened().await;
-        let app = application("a").await.port();
+        let (home, mut proxy) = Home::with_proxy().await;
+        let app = spawn_app("a").await.port();
         let state = async |generation: u64, backend: &str, server: &str| {
             let states = socket(&home, generation).servers_state().await.unwrap();
             states.get(backend, server).unwrap().admin()
@@ -111,7 +111,7 @@ fn admin_states_survive_restarts_and_are_not_drift() {
         let first = apply(&mut proxy, &spec(app), 1).await;
         let with_states = |proxy: &Proxy, b: AdminState, seconds: u16| {
             let text = spec(app).replace("30s", &format!("{seconds}s"));
-            let mut desired = rendered(proxy, &text);
+            let mut desired = render_spec(proxy, &text);
             assert!(desired.set_admin("app", "a", AdminState::Drain));
             assert!(desired.set_admin("other", "b", b));
             desired
@@ -119,22 +119,22 @@ fn admin_states_survive_restarts_and_are_not_drift() {
         let desired = with_states(&proxy, AdminState::Maint, 30);
         let applied = proxy.apply(&desired, revision(2)).await.unwrap();
         let outcome = (applied.change, applied.pid);
-        assert_eq!(outcome, (Change::Runtime, first.pid), "{applied:?}");
+        assert_eq!(outcome, (ApplyMethod::Runtime, first.pid), "{applied:?}");
         assert_eq!(proxy.drift(), Vec::<String>::new());
         assert_eq!(state(1, "app", "a").await, AdminState::Drain);
         assert_eq!(state(1, "other", "b").await, AdminState::Maint);
         let unchanged = proxy.apply(&desired, revision(2)).await.unwrap();
-        assert_eq!(unchanged.change, Change::Nothing, "{unchanged:?}");
+        assert_eq!(unchanged.change, ApplyMethod::Nothing, "{unchanged:?}");
 
         // A reload preserves both states. A manual start preserves only `maint`, because the file cannot express
         // `drain`.
         let desired = with_states(&proxy, AdminState::Maint, 31);
         let applied = proxy.apply(&desired, revision(3)).await.unwrap();
-        assert_eq!(applied.change, Change::Reload);
+        assert_eq!(applied.change, ApplyMethod::Reload);
         assert_eq!(state(2, "app", "a").await, AdminState::Drain);
         assert_eq!(state(2, "other", "b").await, AdminState::Maint);
         kill(applied.pid, Signal::KILL);
-        until("HAProxy exits", async || !is_running(applied.pid)).await;
+        wait_until("HAProxy exits", async || !is_running(applied.pid)).await;
         let mut start = std::process::Command::new("haproxy");
         start
             .args(["-D", "-f"])
@@ -145,15 +145,15 @@ fn admin_states_survive_restarts_and_are_not_drift() {
         let manual_pid = std::fs::read_to_string(home.path().join("by-hand.pid")).unwrap();
         let manual_pid: u32 = manual_pid.trim().parse().unwrap();
         kill(manual_pid, Signal::KILL);
-        until("the manually started HAProxy exits", async || !is_running(manual_pid)).await;
+        wait_until("the manually started HAProxy exits", async || !is_running(manual_pid)).await;
 
         // A start by the agent also restores `drain`, from the first request on.
         let applied = proxy.apply(&desired, revision(3)).await.unwrap();
-        assert_eq!(applied.change, Change::Start);
+        assert_eq!(applied.change, ApplyMethod::Start);
         assert_eq!(state(3, "app", "a").await, AdminState::Drain);
         let ready = with_states(&proxy, AdminState::Ready, 31);
         let applied = proxy.apply(&ready, revision(4)).await.unwrap();
-        assert_eq!(applied.change, Change::Runtime);
+        assert_eq!(applied.change, ApplyMethod::Runtime);
         assert_eq!(state(3, "other", "b").await, AdminState::Ready);
         assert_eq!(proxy.drift(), Vec::<String>::new());
     });

@@ -6,14 +6,14 @@ use std::process::Command;
 use std::time::{Duration, Instant};
 
 use hafleet_haproxy::{HandoverChoice, Proxy, Settings};
-use hafleet_model::report::Change;
+use hafleet_model::report::ApplyMethod;
 use tokio::net::TcpStream;
 
-use crate::sandbox::{Home, apply, run, sandboxed_as_root, settings_in, until};
-use crate::web::{Traffic, application, who};
+use crate::harness::{Home, apply, run_with_timeout, sandboxed_as_root, settings_in, wait_until};
+use crate::web::{Traffic, spawn_app, served_by};
 
 /// The environment variable that passes the directory to the agent that will be killed.
-const VICTIM: &str = "HAFLEET_TEST_VICTIM";
+const VICTIM_DIR_VAR: &str = "HAFLEET_TEST_VICTIM";
 
 fn web() -> SocketAddr {
     "127.0.0.1:8080".parse().unwrap()
@@ -26,14 +26,14 @@ fn spec(app: u16, seconds: u64) -> String {
     )
 }
 
-fn dropping(mut settings: Settings, settle: Duration) -> Settings {
+fn with_drop_syn(mut settings: Settings, settle: Duration) -> Settings {
     settings.handover = HandoverChoice::DropSyn;
     settings.settle = settle;
     settings
 }
 
 /// Returns hafleet's IPv4 and IPv6 iptables rules.
-fn rules() -> String {
+fn iptables_rules() -> String {
     let list = |program| {
         let output = Command::new(program).arg("-S").output().unwrap();
         String::from_utf8_lossy(&output.stdout).into_owned()
@@ -60,23 +60,23 @@ fn is_armed() -> bool {
 fn drop_syn_loses_no_connections() {
     sandboxed_as_root(async || {
         let home = Home::new();
-        let mut proxy = Proxy::open(dropping(home.settings(), Duration::from_millis(20)))
+        let mut proxy = Proxy::open(with_drop_syn(home.settings(), Duration::from_millis(20)))
             .await
             .unwrap();
-        let a = application("a").await.port();
+        let a = spawn_app("a").await.port();
         apply(&mut proxy, &spec(a, 100), 1).await;
-        let traffic = Traffic::begin(web(), 8);
-        traffic.flows(100).await;
+        let traffic = Traffic::start(web(), 8);
+        traffic.wait_for_responses(100).await;
         let applied = apply(&mut proxy, &spec(a, 101), 2).await;
-        assert_eq!(applied.change, Change::Reload);
+        assert_eq!(applied.change, ApplyMethod::Reload);
         assert!(
             applied.handover.as_ref().unwrap().starts_with("drop-syn: "),
             "{applied:?}"
         );
         assert!(!applied.handover.unwrap().contains("but"));
-        traffic.flows(100).await;
-        assert_eq!(traffic.end().await, Vec::<String>::new());
-        assert_eq!(rules(), "", "the rules are removed after the reload");
+        traffic.wait_for_responses(100).await;
+        assert_eq!(traffic.stop().await, Vec::<String>::new());
+        assert_eq!(iptables_rules(), "", "the rules are removed after the reload");
         assert!(!home.path().join("drop-syn").exists());
         proxy.stop(Duration::from_secs(2)).await;
     });
@@ -87,7 +87,7 @@ fn drop_syn_loses_no_connections() {
 fn settle_time_longer_than_window_is_rejected() {
     sandboxed_as_root(async || {
         let home = Home::new();
-        let error = Proxy::open(dropping(home.settings(), Duration::from_secs(2)))
+        let error = Proxy::open(with_drop_syn(home.settings(), Duration::from_secs(2)))
             .await
             .unwrap_err();
         assert!(error.to_string().contains("settle"), "{error}");
@@ -106,18 +106,18 @@ fn armed_rules_expire_after_agent_crash() {
                 "--nocapture",
                 "--ignored",
             ])
-            .env(VICTIM, home.path())
+            .env(VICTIM_DIR_VAR, home.path())
             .spawn()
             .unwrap();
-        until("rules are armed", async || is_armed()).await;
+        wait_until("rules are armed", async || is_armed()).await;
         victim.kill().unwrap();
         victim.wait().unwrap();
         let killed_at = Instant::now();
-        assert!(rules().contains("-j DROP"), "the rules are still installed");
+        assert!(iptables_rules().contains("-j DROP"), "the rules are still installed");
         let blocked =
             tokio::time::timeout(Duration::from_millis(100), TcpStream::connect(web())).await;
         assert!(blocked.is_err(), "the rules still block SYNs");
-        until("new connections pass again", async || {
+        wait_until("new connections pass again", async || {
             let attempt = tokio::time::timeout(Duration::from_millis(100), TcpStream::connect(web()));
             matches!(attempt.await, Ok(Ok(_)))
         })
@@ -129,10 +129,10 @@ fn armed_rules_expire_after_agent_crash() {
         );
 
         let mut proxy = home.open().await;
-        assert_eq!(rules(), "", "the next agent removes the rules");
-        let a = application("a").await.port();
+        assert_eq!(iptables_rules(), "", "the next agent removes the rules");
+        let a = spawn_app("a").await.port();
         apply(&mut proxy, &spec(a, 102), 3).await;
-        assert_eq!(who(web(), "x", "/").await, "a");
+        assert_eq!(served_by(web(), "x", "/").await, "a");
         proxy.stop(Duration::from_secs(2)).await;
     });
 }
@@ -141,12 +141,12 @@ fn armed_rules_expire_after_agent_crash() {
 #[test]
 #[ignore = "helper process of another test"]
 fn victim_agent() {
-    let Some(dir) = std::env::var_os(VICTIM) else {
+    let Some(dir) = std::env::var_os(VICTIM_DIR_VAR) else {
         return;
     };
-    run(async || {
+    run_with_timeout(async || {
         let settings = settings_in(dir.as_ref());
-        let mut proxy = Proxy::open(dropping(settings, Duration::from_millis(1500)))
+        let mut proxy = Proxy::open(with_drop_syn(settings, Duration::from_millis(1500)))
             .await
             .unwrap();
         apply(&mut proxy, &spec(9, 100), 1).await;

@@ -7,12 +7,12 @@ use std::net::SocketAddr;
 use std::process::{Child, Command, Stdio};
 use std::sync::Mutex;
 
-use hafleet_model::spec::{EXAMPLES, Mode, Proto, Spec, Standing, examine, load};
+use hafleet_model::spec::{EXAMPLES, Mode, Proto, Spec, SpecPermission, check_proposal, load};
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::{TcpSocket, TcpStream};
 
-use crate::sandbox::{Home, apply, sandboxed, until};
-use crate::ways::{Asked, ways};
+use crate::harness::{Home, apply, sandboxed, wait_until};
+use crate::route_traces::{ObservedRequest, trace_requests};
 use crate::web::curl;
 
 /// The networks that the examples use. The test routes them to the loopback interface.
@@ -24,16 +24,16 @@ const NETWORKS: [&str; 4] = [
 ];
 
 /// An HAProxy that plays a spec's HTTP servers. Each responds with its name and details of the request.
-struct Servers(Child);
+struct HttpServers(Child);
 
-impl Drop for Servers {
+impl Drop for HttpServers {
     fn drop(&mut self) {
         let _ = self.0.kill();
         let _ = self.0.wait();
     }
 }
 
-impl Servers {
+impl HttpServers {
     fn start(home: &Home, spec: &Spec) -> Self {
         let certificate = home.path().join("certs/any.pem");
         let mut text =
@@ -73,7 +73,7 @@ impl Servers {
 }
 
 /// Starts the TCP servers of `spec` that are not running yet.
-fn speak(spec: &Spec) {
+fn start_tcp_servers(spec: &Spec) {
     let backends = spec.backends.iter();
     for backend in backends.filter(|backend| backend.mode == Mode::Tcp) {
         let (greeting, reply_prefix): (&[u8], &[u8]) = match backend.name.as_str() {
@@ -83,15 +83,15 @@ fn speak(spec: &Spec) {
         };
         for server in &backend.servers {
             let address = format!("{}:{}", server.address, server.port);
-            listen(address.parse().unwrap(), greeting, reply_prefix);
+            start_echo_server(address.parse().unwrap(), greeting, reply_prefix);
         }
     }
 }
 
 /// Starts a server at `address`, unless one exists. It sends `greeting` and then echoes each read after `reply_prefix`.
-fn listen(address: SocketAddr, greeting: &'static [u8], reply_prefix: &'static [u8]) {
-    static TAKEN: Mutex<BTreeSet<SocketAddr>> = Mutex::new(BTreeSet::new());
-    if !TAKEN.lock().unwrap().insert(address) {
+fn start_echo_server(address: SocketAddr, greeting: &'static [u8], reply_prefix: &'static [u8]) {
+    static BOUND: Mutex<BTreeSet<SocketAddr>> = Mutex::new(BTreeSet::new());
+    if !BOUND.lock().unwrap().insert(address) {
         return;
     }
     let socket = TcpSocket::new_v4().unwrap();
@@ -119,7 +119,7 @@ fn listen(address: SocketAddr, greeting: &'static [u8], reply_prefix: &'static [
 }
 
 /// Sends `payload` from the address `from` to `port`, and returns everything received up to its echo.
-async fn told(from: &str, port: u16, payload: &[u8]) -> Option<String> {
+async fn tcp_exchange(from: &str, port: u16, payload: &[u8]) -> Option<String> {
     let socket = TcpSocket::new_v4().unwrap();
     socket.bind(format!("{from}:0").parse().unwrap()).unwrap();
     let address: SocketAddr = format!("127.0.0.1:{port}").parse().unwrap();
@@ -135,7 +135,7 @@ async fn told(from: &str, port: u16, payload: &[u8]) -> Option<String> {
 }
 
 /// Runs `curl` and returns the status, the redirect location and the body.
-fn ask(arguments: &str) -> String {
+fn curl_summary(arguments: &str) -> String {
     let mut arguments: Vec<_> = arguments.split(' ').collect();
     // Resolve all hostnames to this machine.
     let connect_to = ["--connect-to", "::127.0.0.1:"];
@@ -148,7 +148,7 @@ fn ask(arguments: &str) -> String {
 const CDN: &str = "--interface 198.51.100.7 -H X-Forwarded-For:";
 
 /// Returns the `curl` arguments for the example `name`, each with a fragment of the expected response.
-fn questions(name: &str) -> Vec<(String, &'static str)> {
+fn test_requests(name: &str) -> Vec<(String, &'static str)> {
     let cases: &[(&str, &str)] = match name {
         "website" => &[
             ("http://www.example.com/a", "301 https://www.example.com/a"),
@@ -248,39 +248,39 @@ fn every_example_applies_and_serves_requests() {
             let added = Command::new("ip").args(route).status().unwrap();
             assert!(added.success(), "{network}");
         }
-        let (home, mut proxy) = Home::opened().await;
+        let (home, mut proxy) = Home::with_proxy().await;
         for (example, sequence) in EXAMPLES.into_iter().zip(1..) {
             let name = example.name;
             let loaded = load(example.spec).unwrap_or_else(|error| panic!("{name}: {error}"));
-            examine(&loaded, Standing::MayApply, None).unwrap();
+            check_proposal(&loaded, SpecPermission::Apply, None).unwrap();
             let spec = loaded.spec;
             let binds = spec.frontends.iter().flat_map(|frontend| &frontend.binds);
             let tls = binds.filter_map(|bind| bind.tls.as_ref());
             let certificate_files = tls.flat_map(|tls| tls.certificates.iter().chain(&tls.client_ca));
             for file in certificate_files {
-                home.certify(file, file.trim_end_matches(".pem"));
+                home.write_certificate(file, file.trim_end_matches(".pem"));
             }
-            home.certify("any.pem", "any");
-            let _servers = Servers::start(&home, &spec);
+            home.write_certificate("any.pem", "any");
+            let _servers = HttpServers::start(&home, &spec);
             // Start the servers before the first health check, unless they share a port with HAProxy.
             if name != "postgres" {
-                speak(&spec);
+                start_tcp_servers(&spec);
             }
             apply(&mut proxy, example.spec, sequence).await;
-            speak(&spec);
+            start_tcp_servers(&spec);
             let certs = home.path().join("certs").display().to_string();
             let mut observed = Vec::new();
-            for (arguments, expected) in questions(name) {
+            for (arguments, expected) in test_requests(name) {
                 let arguments = arguments.replace("@CERTS@", &certs);
                 let mut response = String::new();
                 // A site returns 503 until its servers are up and have passed their checks.
-                until(&format!("{name}: {arguments} gets a response"), async || {
-                    response = ask(&arguments);
+                wait_until(&format!("{name}: {arguments} gets a response"), async || {
+                    response = curl_summary(&arguments);
                     !response.starts_with("503")
                 })
                 .await;
                 assert!(response.contains(expected), "{name}: {arguments}: {response}");
-                observed.push(Asked::of_curl(&arguments, response));
+                observed.push(ObservedRequest::from_curl(&arguments, response));
             }
             let tcp_cases: &[(&str, u16, &str)] = match name {
                 "postgres" => &[("10.1.1.1", 5432, "select"), ("10.1.1.1", 5433, "select")],
@@ -291,25 +291,25 @@ fn every_example_applies_and_serves_requests() {
                 _ => &[],
             };
             for (from, port, expected) in tcp_cases {
-                until(&format!("{name}: port {port} responds"), async || {
-                    let received = told(from, *port, b"select").await;
+                wait_until(&format!("{name}: port {port} responds"), async || {
+                    let received = tcp_exchange(from, *port, b"select").await;
                     received.is_some_and(|received| received.contains(expected))
                 })
                 .await;
             }
             if name == "postgres" {
-                assert_eq!(told("203.0.113.5", 5432, b"select").await, None);
-                observed.push(Asked::of_tcp("203.0.113.5", 5432, None));
+                assert_eq!(tcp_exchange("203.0.113.5", 5432, b"select").await, None);
+                observed.push(ObservedRequest::from_tcp("203.0.113.5", 5432, None));
             }
             observed.extend(tcp_cases.iter().map(|(from, port, _)| {
                 let mut frontends = spec.frontends.iter();
                 let frontend = frontends.find(|frontend| frontend.binds[0].port == *port);
-                Asked::of_tcp(from, *port, frontend.unwrap().default_backend.clone())
+                ObservedRequest::from_tcp(from, *port, frontend.unwrap().default_backend.clone())
             }));
             // A dry run must predict the same results.
             let tests: Vec<_> = observed.iter().map(|request| request.test.clone()).collect();
-            for (request, trace) in observed.iter().zip(ways(&home, example.spec, &tests).await) {
-                request.expect(&spec, &trace);
+            for (request, trace) in observed.iter().zip(trace_requests(&home, example.spec, &tests).await) {
+                request.assert_matches(&spec, &trace);
             }
         }
     });

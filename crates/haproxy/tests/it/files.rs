@@ -5,7 +5,7 @@ use std::net::SocketAddr;
 use std::time::{Duration, Instant};
 
 use hafleet_haproxy::{CheckError, Proxy};
-use hafleet_model::report::Change;
+use hafleet_model::report::ApplyMethod;
 use proptest::prelude::*;
 use proptest::strategy::ValueTree as _;
 use proptest::test_runner::TestRunner;
@@ -13,8 +13,8 @@ use serde_json::{Value, json};
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::TcpStream;
 
-use crate::sandbox::{Home, apply, rendered, sandboxed, settings_in, until};
-use crate::web::{Traffic, application, ask, curl, who};
+use crate::harness::{Home, apply, render_spec, sandboxed, settings_in, wait_until};
+use crate::web::{Traffic, spawn_app, http_get, curl, served_by};
 
 fn web() -> SocketAddr {
     "127.0.0.1:8080".parse().unwrap()
@@ -48,7 +48,7 @@ fn files() -> Value {
 }
 
 /// Builds a structured spec with `files` and with [`LINES`] in its frontend.
-fn in_fields(files: &Value) -> String {
+fn structured_spec(files: &Value) -> String {
     let spec = json!({
         "version": 1,
         "files": files,
@@ -60,7 +60,7 @@ fn in_fields(files: &Value) -> String {
 }
 
 /// Builds the equivalent spec with a verbatim configuration in `field`.
-fn in_text(field: &str, files: &Value) -> String {
+fn verbatim_spec(field: &str, files: &Value) -> String {
     let text = format!(
         "global\n  lua-load say.lua\n  hard-stop-after 1h\ndefaults\n  mode http\n  timeout client 9s\n  timeout server 9s\n  \
          timeout connect 9s\nfrontend web\n  bind :8080\n  default_backend app\n  {}\nbackend app\n",
@@ -70,7 +70,7 @@ fn in_text(field: &str, files: &Value) -> String {
 }
 
 /// Sends requests that exercise each of the [`files`], and returns the responses.
-async fn answers() -> Vec<String> {
+async fn collect_responses() -> Vec<String> {
     let requests = [
         ("a.example", "/map"),
         ("x.example", "/map"),
@@ -85,13 +85,13 @@ async fn answers() -> Vec<String> {
     ];
     let mut responses = Vec::new();
     for (host, path) in requests {
-        responses.push(who(web(), host, path).await.trim_end().to_owned());
+        responses.push(served_by(web(), host, path).await.trim_end().to_owned());
     }
-    responses.push(ask(web(), "x", "/", "").await.unwrap().body);
+    responses.push(http_get(web(), "x", "/", "").await.unwrap().body);
     responses
 }
 
-const ANSWERS: [&str; 11] = [
+const EXPECTED_RESPONSES: [&str; 11] = [
     "one; or \\two",
     "none",
     "first",
@@ -109,20 +109,20 @@ const ANSWERS: [&str; 11] = [
 fn spec_files_resolve_in_fields_haproxy_cfg_and_templates() {
     sandboxed(async || {
         for spec in [
-            in_fields(&files()),
-            in_text("haproxy_cfg", &files()),
-            in_text("template", &files()),
+            structured_spec(&files()),
+            verbatim_spec("haproxy_cfg", &files()),
+            verbatim_spec("template", &files()),
         ] {
             let home = Home::new();
             let dir = home.path().join("a b (c)");
             let mut proxy = Proxy::open(settings_in(&dir)).await.unwrap();
-            proxy.check(&rendered(&proxy, &spec)).await.unwrap();
+            proxy.check(&render_spec(&proxy, &spec)).await.unwrap();
             apply(&mut proxy, &spec, 1).await;
-            assert_eq!(answers().await, ANSWERS, "{spec}");
+            assert_eq!(collect_responses().await, EXPECTED_RESPONSES, "{spec}");
             // A restarted agent finds the files unchanged.
             drop(proxy);
             let mut proxy = Proxy::open(settings_in(&dir)).await.unwrap();
-            assert_eq!(apply(&mut proxy, &spec, 1).await.change, Change::Nothing);
+            assert_eq!(apply(&mut proxy, &spec, 1).await.change, ApplyMethod::Nothing);
             proxy.stop(Duration::ZERO).await;
         }
     });
@@ -131,9 +131,9 @@ fn spec_files_resolve_in_fields_haproxy_cfg_and_templates() {
 #[test]
 fn file_fields_accept_spec_files() {
     sandboxed(async || {
-        let (home, mut proxy) = Home::opened().await;
-        let ca = home.certify("a.pem", "a");
-        let app = application("x").await;
+        let (home, mut proxy) = Home::with_proxy().await;
+        let ca = home.write_certificate("a.pem", "a");
+        let app = spawn_app("x").await;
         let spec = json!({
             "version": 1,
             "files": {"ca.pem": ca, "mine.lst": "127.0.0.1\n", "others.lst": "192.0.2.0/24\n", "certificates.txt": format!("{}/certs/a.pem\n", home.path().display())},
@@ -146,9 +146,9 @@ fn file_fields_accept_spec_files() {
             "backends": [{"name": "app", "servers": [{"name": "a", "address": "127.0.0.1", "port": app.port()}, {"name": "b", "address": "127.0.0.1", "port": 9, "weight": 0, "tls": {"ca": "ca.pem"}}]}],
         });
         apply(&mut proxy, &spec.to_string(), 1).await;
-        assert_eq!(who(web(), "x", "/").await, "x");
-        assert_eq!(who(web(), "x", "/a").await, "403");
-        assert_eq!(who(web(), "x", "/b").await, "403");
+        assert_eq!(served_by(web(), "x", "/").await, "x");
+        assert_eq!(served_by(web(), "x", "/a").await, "403");
+        assert_eq!(served_by(web(), "x", "/b").await, "403");
         assert_eq!(curl(&["https://127.0.0.1:8444/"]).body, "x");
         let key = home.path().join("certs/a.pem").display().to_string();
         assert_eq!(curl(&["--cert", &key, "https://127.0.0.1:8443/"]).body, "x");
@@ -156,7 +156,7 @@ fn file_fields_accept_spec_files() {
 }
 
 /// Requests `path` on a keep-alive connection and returns the body.
-async fn asked_on(stream: &mut TcpStream, host: &str, path: &str) -> String {
+async fn request_on(stream: &mut TcpStream, host: &str, path: &str) -> String {
     let request = format!("GET {path} HTTP/1.1\r\nHost: {host}\r\n\r\n");
     stream.write_all(request.as_bytes()).await.unwrap();
     let mut response = String::new();
@@ -178,21 +178,21 @@ async fn asked_on(stream: &mut TcpStream, host: &str, path: &str) -> String {
 #[test]
 fn file_changes_lose_no_requests_and_maps_need_no_reload() {
     sandboxed(async || {
-        let (_home, mut proxy) = Home::opened().await;
-        let app = application("x").await;
+        let (_home, mut proxy) = Home::with_proxy().await;
+        let app = spawn_app("x").await;
         let spec_with = |name: &str, content: &str| {
             let mut files = files();
             files[name] = content.into();
-            let mut spec: Value = serde_json::from_str(&in_fields(&files)).unwrap();
+            let mut spec: Value = serde_json::from_str(&structured_spec(&files)).unwrap();
             spec["backends"][0]["servers"] =
                 json!([{"name": "a", "address": "127.0.0.1", "port": app.port()}]);
             spec.to_string()
         };
         let first = apply(&mut proxy, &spec_with("page.txt", "a page\n"), 1).await;
-        let (traffic, keep_alive) = (Traffic::begin(web(), 4), Traffic::begin_kept(web(), 4));
+        let (traffic, keep_alive) = (Traffic::start(web(), 4), Traffic::start_keep_alive(web(), 4));
         let mut connection = TcpStream::connect(web()).await.unwrap();
-        assert_eq!(asked_on(&mut connection, "c.example", "/map").await, "none");
-        asked_on(&mut connection, "x", "/set").await;
+        assert_eq!(request_on(&mut connection, "c.example", "/map").await, "none");
+        request_on(&mut connection, "x", "/set").await;
         // Entries are added, changed, removed, and inserted before others.
         let runtime_cases = [
             (
@@ -215,19 +215,19 @@ fn file_changes_lose_no_requests_and_maps_need_no_reload() {
             let applied = apply(&mut proxy, &spec_with(name, content), index as u64 + 2).await;
             assert_eq!(
                 (applied.change, applied.pid),
-                (Change::Runtime, first.pid),
+                (ApplyMethod::Runtime, first.pid),
                 "{applied:?}"
             );
             let steps = applied.plan.steps.iter().map(ToString::to_string);
             assert!(steps.collect::<String>().contains(name), "{applied:?}");
             assert_eq!(
-                asked_on(&mut connection, "c.example", path).await,
+                request_on(&mut connection, "c.example", path).await,
                 expected,
                 "{name}"
             );
-            let is_denied = who(web(), "x", "/map").await == "403";
+            let is_denied = served_by(web(), "x", "/map").await == "403";
             assert_eq!(is_denied, name == "paths.lst");
-            keep_alive.flows(5).await;
+            keep_alive.wait_for_responses(5).await;
         }
         drop(connection);
         let reload_cases = [
@@ -236,31 +236,31 @@ fn file_changes_lose_no_requests_and_maps_need_no_reload() {
         ];
         for (index, (name, content, path, expected)) in reload_cases.into_iter().enumerate() {
             let desired = spec_with(name, content);
-            let plan = proxy.plan(&rendered(&proxy, &desired)).await.unwrap();
+            let plan = proxy.plan(&render_spec(&proxy, &desired)).await.unwrap();
             assert!(plan.reason.contains(name), "{plan:?}");
             let applied = apply(&mut proxy, &desired, index as u64 + 9).await;
-            assert_eq!(applied.change, Change::Reload);
-            until("the new process responds", async || {
-                who(web(), "x", path).await == expected
+            assert_eq!(applied.change, ApplyMethod::Reload);
+            wait_until("the new process responds", async || {
+                served_by(web(), "x", path).await == expected
             })
             .await;
-            traffic.flows(20).await;
+            traffic.wait_for_responses(20).await;
         }
-        assert_eq!(traffic.end().await, Vec::<String>::new());
-        assert_eq!(keep_alive.end().await, Vec::<String>::new());
+        assert_eq!(traffic.stop().await, Vec::<String>::new());
+        assert_eq!(keep_alive.stop().await, Vec::<String>::new());
     });
 }
 
 #[test]
 fn errors_in_spec_files_report_file_and_line() {
     sandboxed(async || {
-        let (home, mut proxy) = Home::opened().await;
+        let (home, mut proxy) = Home::with_proxy().await;
         let first_error = async |proxy: &Proxy, name: &str, content: &str, line: &str| {
             let mut files = files();
             files[name] = content.into();
-            let mut spec: Value = serde_json::from_str(&in_fields(&files)).unwrap();
+            let mut spec: Value = serde_json::from_str(&structured_spec(&files)).unwrap();
             spec["frontends"][0]["raw"][0] = line.into();
-            match proxy.check(&rendered(proxy, &spec.to_string())).await {
+            match proxy.check(&render_spec(proxy, &spec.to_string())).await {
                 Err(CheckError::Invalid(diagnostics)) => diagnostics.0.into_iter().next().unwrap(),
                 other => panic!("{other:?}"),
             }
@@ -305,8 +305,8 @@ fn errors_in_spec_files_report_file_and_line() {
         };
         apply(&mut proxy, &spec("192.0.2.1\n"), 1).await;
         let before = home.config();
-        let desired = rendered(&proxy, &spec("192.0.2.1\nnowhere\n"));
-        let result = proxy.apply(&desired, crate::sandbox::revision(2)).await;
+        let desired = render_spec(&proxy, &spec("192.0.2.1\nnowhere\n"));
+        let result = proxy.apply(&desired, crate::harness::revision(2)).await;
         assert!(result.unwrap_err().to_string().contains("files.a.lst"));
         assert_eq!(home.config(), before);
     });
@@ -315,7 +315,7 @@ fn errors_in_spec_files_report_file_and_line() {
 #[test]
 fn one_entry_in_large_map_changes_at_runtime() {
     sandboxed(async || {
-        let (_home, mut proxy) = Home::opened().await;
+        let (_home, mut proxy) = Home::with_proxy().await;
         let mut text = String::new();
         for number in 0..100_000 {
             writeln!(text, "host-{number}.example.com backend-{number}").unwrap();
@@ -336,20 +336,20 @@ fn one_entry_in_large_map_changes_at_runtime() {
         ];
         for (sequence, (text, expected)) in variants.iter().zip(["one", "two", "three"]).enumerate() {
             let desired = spec(text);
-            let desired = rendered(&proxy, &desired);
+            let desired = render_spec(&proxy, &desired);
             let start = Instant::now();
-            let plan = proxy.plan_soon(&desired).await.unwrap();
+            let plan = proxy.plan_fast(&desired).await.unwrap();
             let applied =
-                proxy.carry_out(plan, &desired, crate::sandbox::revision(sequence as u64 + 2));
+                proxy.execute(plan, &desired, crate::harness::revision(sequence as u64 + 2));
             let applied = applied.await.unwrap();
             eprintln!("{expected}: {:?} {:?}", start.elapsed(), proxy.take_steps());
             assert_eq!(
                 (applied.change, applied.pid),
-                (Change::Runtime, first.pid),
+                (ApplyMethod::Runtime, first.pid),
                 "{}",
                 applied.plan.reason
             );
-            assert_eq!(who(web(), "new.example.com", "/map").await, expected);
+            assert_eq!(served_by(web(), "new.example.com", "/map").await, expected);
         }
     });
 }
@@ -407,7 +407,7 @@ fn map_updated_at_runtime_equals_fresh_start() {
                 for host in ["a", "b", "a.b", "x.b.a", "10.0.0.1", "10.9.9.9", "z"] {
                     responses.push(format!(
                         "{path} {host} {}",
-                        who(web(), host, &format!("/{path}")).await
+                        served_by(web(), host, &format!("/{path}")).await
                     ));
                 }
             }
@@ -418,7 +418,7 @@ fn map_updated_at_runtime_equals_fresh_start() {
             let strategy = prop::collection::vec(any_entries(), converters.len() + 1);
             strategy.new_tree(&mut runner).unwrap().current()
         };
-        let (home, mut proxy) = Home::opened().await;
+        let (home, mut proxy) = Home::with_proxy().await;
         let mut last = apply(&mut proxy, &spec(&generate()), 1).await;
         for case in 0..16 {
             let desired = spec(&generate());

@@ -4,7 +4,7 @@ use std::path::Path;
 use std::process::Command;
 
 /// Returns whether all `programs` are installed. Otherwise prints that the test is skipped.
-pub(crate) fn has(programs: &[&str]) -> bool {
+pub(crate) fn are_installed(programs: &[&str]) -> bool {
     let dirs = ["/usr/sbin", "/sbin", "/usr/bin", "/bin", "/usr/local/sbin"];
     let is_installed = |name: &&&str| dirs.iter().any(|dir| Path::new(dir).join(name).is_file());
     let missing = programs.iter().find(|name| !is_installed(name));
@@ -15,7 +15,7 @@ pub(crate) fn has(programs: &[&str]) -> bool {
 }
 
 /// Returns hafleet's rules from every firewall on the machine.
-pub(crate) fn rules() -> String {
+pub(crate) fn hafleet_rules() -> String {
     let lists: [(&str, &[&str]); 5] = [
         ("iptables-legacy", &["-S"]),
         ("ip6tables-legacy", &["-S"]),

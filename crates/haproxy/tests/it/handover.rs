@@ -6,15 +6,15 @@ use std::process::{Command, Stdio};
 use std::time::{Duration, Instant};
 
 use hafleet_haproxy::HandoverChoice::{Auto, DropSyn, HoldSyn, Migrate};
-use hafleet_haproxy::{Applied, ApplyError, FirewallChoice, HandoverChoice, Proxy, Settings};
-use hafleet_model::report::Change;
+use hafleet_haproxy::{ApplyOutcome, ApplyError, FirewallChoice, HandoverChoice, Proxy, Settings};
+use hafleet_model::report::ApplyMethod;
 
-use crate::firewall::{has, rules};
-use crate::sandbox::{
-    Home, apply, is_running, refusal, rendered, revision, run, sandboxed_as_root, settings_in,
-    until, until_alone,
+use crate::firewall::{are_installed, hafleet_rules};
+use crate::harness::{
+    Home, apply, is_running, apply_err, render_spec, revision, run_with_timeout, sandboxed_as_root, settings_in,
+    wait_until, wait_for_old_processes,
 };
-use crate::web::{Traffic, application, who};
+use crate::web::{Traffic, spawn_app, served_by};
 
 fn v4() -> SocketAddr {
     "127.0.0.1:8080".parse().unwrap()
@@ -32,7 +32,7 @@ fn spec(app: u16, seconds: u64, global: &str) -> String {
     )
 }
 
-fn with(mut settings: Settings, choice: HandoverChoice, firewall: FirewallChoice) -> Settings {
+fn with_handover(mut settings: Settings, choice: HandoverChoice, firewall: FirewallChoice) -> Settings {
     settings.handover = choice;
     settings.firewall = firewall;
     settings.settle = Duration::from_millis(20);
@@ -40,9 +40,9 @@ fn with(mut settings: Settings, choice: HandoverChoice, firewall: FirewallChoice
 }
 
 /// Starts an HAProxy with one server. Returns the proxy, the server's port and the result of the first apply.
-async fn serving(settings: Settings, global: &str) -> (Proxy, u16, Applied) {
+async fn start_serving(settings: Settings, global: &str) -> (Proxy, u16, ApplyOutcome) {
     let mut proxy = Proxy::open(settings).await.unwrap();
-    let a = application("a").await.port();
+    let a = spawn_app("a").await.port();
     let first = apply(&mut proxy, &spec(a, 100, global), 1).await;
     (proxy, a, first)
 }
@@ -50,23 +50,23 @@ async fn serving(settings: Settings, global: &str) -> (Proxy, u16, Applied) {
 /// Reloads five times under IPv4 and IPv6 traffic, and returns the description of the last handover.
 async fn reload_under_traffic(settings: Settings, global: &str) -> String {
     let dir = settings.config_dir.clone();
-    let (mut proxy, a, _) = serving(settings, global).await;
-    let (ipv4, ipv6) = (Traffic::begin(v4(), 6), Traffic::begin(v6(), 2));
+    let (mut proxy, a, _) = start_serving(settings, global).await;
+    let (ipv4, ipv6) = (Traffic::start(v4(), 6), Traffic::start(v6(), 2));
     let mut handover = String::new();
     for sequence in 2..7 {
-        ipv4.flows(60).await;
-        ipv6.flows(20).await;
+        ipv4.wait_for_responses(60).await;
+        ipv6.wait_for_responses(20).await;
         let applied = apply(&mut proxy, &spec(a, 100 + sequence, global), sequence).await;
-        assert_eq!(applied.change, Change::Reload);
+        assert_eq!(applied.change, ApplyMethod::Reload);
         handover = applied.handover.unwrap();
         assert!(!handover.contains("; but "), "{handover}");
     }
-    ipv4.flows(60).await;
-    assert_eq!(ipv4.end().await, Vec::<String>::new());
-    assert_eq!(ipv6.end().await, Vec::<String>::new());
-    assert_eq!(rules(), "", "the rules are removed after the reload");
+    ipv4.wait_for_responses(60).await;
+    assert_eq!(ipv4.stop().await, Vec::<String>::new());
+    assert_eq!(ipv6.stop().await, Vec::<String>::new());
+    assert_eq!(hafleet_rules(), "", "the rules are removed after the reload");
     assert!(!dir.join("drop-syn").exists());
-    until_alone(&mut proxy).await;
+    wait_for_old_processes(&mut proxy).await;
     proxy.stop(Duration::from_secs(2)).await;
     handover
 }
@@ -78,11 +78,11 @@ macro_rules! firewall_tests {
         #[ignore = "needs root"]
         fn $name() {
             sandboxed_as_root(async || {
-                if !has(&$programs) {
+                if !are_installed(&$programs) {
                     return;
                 }
                 let home = Home::new();
-                let settings = with(home.settings(), $choice, FirewallChoice::$firewall);
+                let settings = with_handover(home.settings(), $choice, FirewallChoice::$firewall);
                 let handover = reload_under_traffic(settings, "").await;
                 assert!(handover.contains("-syn: set in the agent configuration"), "{handover}");
             });
@@ -108,7 +108,7 @@ fn migrate_enables_sysctl_and_loses_no_connections() {
             return;
         }
         let home = Home::new();
-        let settings = with(home.settings(), Migrate, FirewallChoice::Auto);
+        let settings = with_handover(home.settings(), Migrate, FirewallChoice::Auto);
         assert_eq!(sysctl().unwrap().trim(), "0");
         let handover = reload_under_traffic(settings, "").await;
         assert!(handover.starts_with("migrate: "), "{handover}");
@@ -139,14 +139,14 @@ fn auto_passes_sockets_and_enables_migration() {
 fn noreuseport_allows_hold_syn_but_not_migrate() {
     sandboxed_as_root(async || {
         let home = Home::new();
-        let settings = with(home.settings(), HoldSyn, FirewallChoice::Auto);
+        let settings = with_handover(home.settings(), HoldSyn, FirewallChoice::Auto);
         let handover = reload_under_traffic(settings, "noreuseport").await;
         assert!(handover.starts_with("hold-syn: "), "{handover}");
         let home = Home::new();
-        let settings = with(home.settings(), Migrate, FirewallChoice::Auto);
+        let settings = with_handover(home.settings(), Migrate, FirewallChoice::Auto);
         let mut proxy = Proxy::open(settings).await.unwrap();
         apply(&mut proxy, &spec(9, 100, "noreuseport"), 1).await;
-        let error = refusal(&mut proxy, &spec(9, 101, "noreuseport")).await;
+        let error = apply_err(&mut proxy, &spec(9, 101, "noreuseport")).await;
         assert!(
             error.is_permanent() && error.to_string().contains("noreuseport"),
             "{error}"
@@ -160,19 +160,19 @@ fn noreuseport_allows_hold_syn_but_not_migrate() {
 fn noreuseport_failed_start_restores_last_configuration() {
     sandboxed_as_root(async || {
         let home = Home::new();
-        let settings = with(home.settings(), HoldSyn, FirewallChoice::Auto);
-        let (mut proxy, a, first) = serving(settings, "noreuseport").await;
+        let settings = with_handover(home.settings(), HoldSyn, FirewallChoice::Auto);
+        let (mut proxy, a, first) = start_serving(settings, "noreuseport").await;
         let before = home.config();
-        let traffic = Traffic::begin(v4(), 4);
-        traffic.flows(50).await;
+        let traffic = Traffic::start(v4(), 4);
+        traffic.wait_for_responses(50).await;
         let text = spec(a, 101, "noreuseport").replace(
             "port: 8081, address: 127.0.0.1",
             "port: 8081, address: 192.0.2.77",
         );
-        let error = refusal(&mut proxy, &text).await;
+        let error = apply_err(&mut proxy, &text).await;
         assert!(matches!(error, ApplyError::Start(_)), "{error}");
-        traffic.flows(50).await;
-        assert_eq!(traffic.end().await, Vec::<String>::new());
+        traffic.wait_for_responses(50).await;
+        assert_eq!(traffic.stop().await, Vec::<String>::new());
         assert_eq!(home.config(), before);
         assert_eq!(proxy.applied_revision(), Some(revision(1)));
         let restored_pid = proxy.observe().await.pid.unwrap();
@@ -190,15 +190,15 @@ fn keep_alive_clients_lose_no_requests() {
     sandboxed_as_root(async || {
         for choice in [Auto, Migrate] {
             let home = Home::new();
-            let settings = with(home.settings(), choice, FirewallChoice::Auto);
-            let (mut proxy, a, _) = serving(settings, "").await;
-            let clients = Traffic::begin_kept(v4(), 20);
+            let settings = with_handover(home.settings(), choice, FirewallChoice::Auto);
+            let (mut proxy, a, _) = start_serving(settings, "").await;
+            let clients = Traffic::start_keep_alive(v4(), 20);
             for sequence in 2..8 {
-                clients.flows(100).await;
+                clients.wait_for_responses(100).await;
                 apply(&mut proxy, &spec(a, 100 + sequence, ""), sequence).await;
             }
-            clients.flows(100).await;
-            assert_eq!(clients.end().await, Vec::<String>::new());
+            clients.wait_for_responses(100).await;
+            assert_eq!(clients.stop().await, Vec::<String>::new());
             proxy.stop(Duration::from_secs(2)).await;
         }
     });
@@ -208,13 +208,13 @@ fn keep_alive_clients_lose_no_requests() {
 #[ignore = "needs root"]
 fn firewall_without_queue_support_fails_harmlessly() {
     sandboxed_as_root(async || {
-        if !has(&["nft"]) {
+        if !are_installed(&["nft"]) {
             return;
         }
         let home = Home::new();
-        let settings = with(home.settings(), HoldSyn, FirewallChoice::Nft);
-        let (mut proxy, a, first) = serving(settings, "").await;
-        let desired = rendered(&proxy, &spec(a, 101, ""));
+        let settings = with_handover(home.settings(), HoldSyn, FirewallChoice::Nft);
+        let (mut proxy, a, first) = start_serving(settings, "").await;
+        let desired = render_spec(&proxy, &spec(a, 101, ""));
         match proxy.apply(&desired, revision(2)).await {
             Ok(_) => eprintln!("this kernel's nft has queues"),
             Err(error) => {
@@ -225,8 +225,8 @@ fn firewall_without_queue_support_fails_harmlessly() {
                 assert!(is_kernel_error && !message.contains("syntax"), "{message}");
             }
         }
-        assert_eq!(who(v4(), "x", "/").await, "a");
-        assert_eq!(rules(), "");
+        assert_eq!(served_by(v4(), "x", "/").await, "a");
+        assert_eq!(hafleet_rules(), "");
         proxy.stop(Duration::from_secs(2)).await;
     });
 }
@@ -235,7 +235,7 @@ fn firewall_without_queue_support_fails_harmlessly() {
 #[ignore = "needs root"]
 fn held_xtables_lock_fails_harmlessly() {
     sandboxed_as_root(async || {
-        if !has(&["iptables-legacy", "ip6tables-legacy", "flock"]) {
+        if !are_installed(&["iptables-legacy", "ip6tables-legacy", "flock"]) {
             return;
         }
         // Use a private /run, so that other tests do not wait for this lock.
@@ -248,8 +248,8 @@ fn held_xtables_lock_fails_harmlessly() {
                 .success()
         );
         let home = Home::new();
-        let settings = with(home.settings(), DropSyn, FirewallChoice::IptablesLegacy);
-        let (mut proxy, a, _) = serving(settings, "").await;
+        let settings = with_handover(home.settings(), DropSyn, FirewallChoice::IptablesLegacy);
+        let (mut proxy, a, _) = start_serving(settings, "").await;
         let mut holder = Command::new("flock")
             .args(["--no-fork", "/run/xtables.lock", "sleep", "60"])
             .stdin(Stdio::null())
@@ -260,35 +260,35 @@ fn held_xtables_lock_fails_harmlessly() {
             probe.args(["-n", "/run/xtables.lock", "true"]);
             !probe.status().unwrap().success()
         };
-        until("the lock is held", is_held).await;
-        let traffic = Traffic::begin(v4(), 4);
-        let desired = rendered(&proxy, &spec(a, 101, ""));
+        wait_until("the lock is held", is_held).await;
+        let traffic = Traffic::start(v4(), 4);
+        let desired = render_spec(&proxy, &spec(a, 101, ""));
         let start = Instant::now();
         let error = proxy.apply(&desired, revision(2)).await.unwrap_err();
         assert!(start.elapsed() < Duration::from_secs(10));
         let is_transient = matches!(error, ApplyError::Handover(_)) && !error.is_permanent();
         assert!(is_transient, "{error}");
-        assert_eq!(traffic.end().await, Vec::<String>::new());
+        assert_eq!(traffic.stop().await, Vec::<String>::new());
         assert!(home.path().join("drop-syn").exists(), "the marker stays until the rules are cleaned up");
         holder.kill().unwrap();
         holder.wait().unwrap();
-        until("the lock is free", async || !is_held().await).await;
+        wait_until("the lock is free", async || !is_held().await).await;
         let applied = proxy.apply(&desired, revision(2)).await.unwrap();
         assert!(applied.handover.unwrap().starts_with("drop-syn: "));
-        assert_eq!(rules(), "");
+        assert_eq!(hafleet_rules(), "");
         assert!(!home.path().join("drop-syn").exists());
         proxy.stop(Duration::from_secs(2)).await;
     });
 }
 
 /// The environment variable that passes the directory to the agent without `CAP_NET_ADMIN`.
-const POWERLESS: &str = "HAFLEET_TEST_POWERLESS";
+const UNPRIVILEGED_DIR_VAR: &str = "HAFLEET_TEST_POWERLESS";
 
 #[test]
 #[ignore = "needs root"]
 fn missing_cap_net_admin_is_reported_and_changes_nothing() {
     sandboxed_as_root(async || {
-        if !has(&["setpriv"]) {
+        if !are_installed(&["setpriv"]) {
             return;
         }
         let home = Home::new();
@@ -296,7 +296,7 @@ fn missing_cap_net_admin_is_reported_and_changes_nothing() {
             .args(["--bounding-set", "-net_admin"])
             .arg(std::env::current_exe().unwrap())
             .args(["--exact", "handover::unprivileged_agent", "--nocapture", "--ignored"])
-            .env(POWERLESS, home.path())
+            .env(UNPRIVILEGED_DIR_VAR, home.path())
             .status();
         assert!(status.unwrap().success());
     });
@@ -306,26 +306,26 @@ fn missing_cap_net_admin_is_reported_and_changes_nothing() {
 #[test]
 #[ignore = "helper process of another test"]
 fn unprivileged_agent() {
-    let Some(dir) = std::env::var_os(POWERLESS) else {
+    let Some(dir) = std::env::var_os(UNPRIVILEGED_DIR_VAR) else {
         return;
     };
-    run(async || {
+    run_with_timeout(async || {
         for choice in [DropSyn, HoldSyn] {
-            let settings = with(settings_in(dir.as_ref()), choice, FirewallChoice::Auto);
-            let (mut proxy, a, first) = serving(settings, "").await;
-            let error = refusal(&mut proxy, &spec(a, 101, "")).await;
+            let settings = with_handover(settings_in(dir.as_ref()), choice, FirewallChoice::Auto);
+            let (mut proxy, a, first) = start_serving(settings, "").await;
+            let error = apply_err(&mut proxy, &spec(a, 101, "")).await;
             let message = error.to_string();
             assert!(
                 error.is_permanent() && message.contains("CAP_NET_ADMIN"),
                 "{message}"
             );
             assert!(is_running(first.pid));
-            assert_eq!(who(v4(), "x", "/").await, "a");
+            assert_eq!(served_by(v4(), "x", "/").await, "a");
             let status = proxy.observe().await;
             assert!(status.handover.contains("CAP_NET_ADMIN"), "{}", status.handover);
             proxy.stop(Duration::from_secs(2)).await;
         }
-        let (mut proxy, a, _) = serving(settings_in(dir.as_ref()), "").await;
+        let (mut proxy, a, _) = start_serving(settings_in(dir.as_ref()), "").await;
         let applied = apply(&mut proxy, &spec(a, 101, ""), 2).await;
         assert!(applied.handover.unwrap().starts_with("pass-fds: "));
         proxy.stop(Duration::from_secs(2)).await;

@@ -3,10 +3,10 @@
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
 
-use hafleet_model::report::Change;
+use hafleet_model::report::ApplyMethod;
 
-use crate::sandbox::{Home, apply, sandboxed, until};
-use crate::web::{application, who};
+use crate::harness::{Home, apply, sandboxed, wait_until};
+use crate::web::{spawn_app, served_by};
 
 const KEYS: u16 = 100;
 
@@ -24,11 +24,11 @@ fn spec(port: u16, maxconn: u16, servers: &[(&str, SocketAddr)]) -> String {
 }
 
 /// Returns the server that handles each key.
-async fn served(port: u16) -> BTreeMap<u16, String> {
+async fn servers_by_key(port: u16) -> BTreeMap<u16, String> {
     let web = SocketAddr::from(([127, 0, 0, 1], port));
     let mut servers = BTreeMap::new();
     for key in 0..KEYS {
-        servers.insert(key, who(web, "x", &format!("/?key={key}")).await);
+        servers.insert(key, served_by(web, "x", &format!("/?key={key}")).await);
     }
     servers
 }
@@ -36,23 +36,23 @@ async fn served(port: u16) -> BTreeMap<u16, String> {
 #[test]
 fn consistent_hash_ignores_server_order_and_reloads() {
     sandboxed(async || {
-        let a = ("a", application("a").await);
-        let b = ("b", application("b").await);
-        let c = ("c", application("c").await);
-        let d = ("d", application("d").await);
-        let (_home, mut proxy) = Home::opened().await;
+        let a = ("a", spawn_app("a").await);
+        let b = ("b", spawn_app("b").await);
+        let c = ("c", spawn_app("c").await);
+        let d = ("d", spawn_app("d").await);
+        let (_home, mut proxy) = Home::with_proxy().await;
         apply(&mut proxy, &spec(8080, 100, &[b, c, d]), 1).await;
-        let first = served(8080).await;
+        let first = servers_by_key(8080).await;
         let counts = ["b", "c", "d"].map(|name| first.values().filter(|server| *server == name).count());
         assert!(counts.iter().all(|count| *count > 10), "{counts:?}");
 
         let changed = apply(&mut proxy, &spec(8080, 100, &[a, b, c]), 2).await;
-        assert_eq!(changed.change, Change::Runtime, "{changed:?}");
-        let (_other_home, mut other) = Home::opened().await;
+        assert_eq!(changed.change, ApplyMethod::Runtime, "{changed:?}");
+        let (_other_home, mut other) = Home::with_proxy().await;
         apply(&mut other, &spec(8081, 100, &[c, b, a]), 1).await;
-        let expected = served(8081).await;
-        until("both processes map each key to the same server", async || {
-            served(8080).await == expected
+        let expected = servers_by_key(8081).await;
+        wait_until("both processes map each key to the same server", async || {
+            servers_by_key(8080).await == expected
         })
         .await;
         let moved = first.iter().filter(|(key, server)| expected[key] != **server);
@@ -60,7 +60,7 @@ fn consistent_hash_ignores_server_order_and_reloads() {
         assert!(moved.clone().count() > 0 && moved.clone().all(had_to_move));
 
         let reloaded = apply(&mut proxy, &spec(8080, 99, &[a, b, c]), 3).await;
-        assert_eq!(reloaded.change, Change::Reload, "{reloaded:?}");
-        assert_eq!(served(8080).await, expected);
+        assert_eq!(reloaded.change, ApplyMethod::Reload, "{reloaded:?}");
+        assert_eq!(servers_by_key(8080).await, expected);
     });
 }

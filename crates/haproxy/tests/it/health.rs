@@ -4,10 +4,10 @@ use std::net::SocketAddr;
 use std::time::{Duration, Instant};
 
 use hafleet_haproxy::RuntimeSocket;
-use hafleet_model::report::Change;
+use hafleet_model::report::ApplyMethod;
 
-use crate::sandbox::{Home, apply, sandboxed, until};
-use crate::web::{application, who};
+use crate::harness::{Home, apply, sandboxed, wait_until};
+use crate::web::{spawn_app, served_by};
 
 fn web() -> SocketAddr {
     "127.0.0.1:8080".parse().unwrap()
@@ -24,8 +24,8 @@ async fn stat(socket: &RuntimeSocket, server: &str, field: &str) -> String {
     row.field(field).unwrap_or_default().to_owned()
 }
 
-async fn becomes(socket: &RuntimeSocket, server: &str, status: &str) {
-    until(&format!("{server} is {status}"), async || {
+async fn wait_for_status(socket: &RuntimeSocket, server: &str, status: &str) {
+    wait_until(&format!("{server} is {status}"), async || {
         stat(socket, server, "status").await == status
     })
     .await;
@@ -45,15 +45,15 @@ const CHECK: &str = ", health_check: {type: http, interval: 20ms}";
 #[test]
 fn loaded_check_is_toggled_at_runtime() {
     sandboxed(async || {
-        let (home, mut proxy) = Home::opened().await;
-        let up = application("up").await;
+        let (home, mut proxy) = Home::with_proxy().await;
+        let up = spawn_app("up").await;
         let first = apply(&mut proxy, &spec(up, 10, CHECK), 1).await;
         let running = socket(&home, 1);
         for sequence in [2, 4] {
-            becomes(&running, "down", "DOWN").await;
+            wait_for_status(&running, "down", "DOWN").await;
             let off = apply(&mut proxy, &spec(up, 10, ""), sequence).await;
             let outcome = (off.change, off.pid);
-            assert_eq!(outcome, (Change::Runtime, first.pid), "{off:?}");
+            assert_eq!(outcome, (ApplyMethod::Runtime, first.pid), "{off:?}");
             assert_eq!(proxy.drift(), Vec::<String>::new());
             let config = home.config();
             assert!(!config.contains(" check ") && !config.contains("httpchk"));
@@ -65,34 +65,34 @@ fn loaded_check_is_toggled_at_runtime() {
             proxy = home.open().await;
             let on = apply(&mut proxy, &spec(up, 10, CHECK), sequence + 1).await;
             let outcome = (on.change, on.pid);
-            assert_eq!(outcome, (Change::Runtime, first.pid), "{on:?}");
+            assert_eq!(outcome, (ApplyMethod::Runtime, first.pid), "{on:?}");
             assert!(home.config().contains(" check "));
         }
-        becomes(&running, "down", "DOWN").await;
-        assert_eq!(who(web(), "x", "/").await, "up");
+        wait_for_status(&running, "down", "DOWN").await;
+        assert_eq!(served_by(web(), "x", "/").await, "up");
 
         let other = ", health_check: {type: tcp, interval: 20ms}";
         let applied = apply(&mut proxy, &spec(up, 10, other), 6).await;
-        assert_eq!(applied.change, Change::Reload, "the check has a different type");
+        assert_eq!(applied.change, ApplyMethod::Reload, "the check has a different type");
         let applied = apply(&mut proxy, &spec(up, 11, ""), 7).await;
-        assert_eq!(applied.change, Change::Reload);
+        assert_eq!(applied.change, ApplyMethod::Reload);
         let applied = apply(&mut proxy, &spec(up, 11, CHECK), 8).await;
-        assert_eq!(applied.change, Change::Reload, "the process has no check loaded");
-        becomes(&socket(&home, 4), "down", "DOWN").await;
+        assert_eq!(applied.change, ApplyMethod::Reload, "the process has no check loaded");
+        wait_for_status(&socket(&home, 4), "down", "DOWN").await;
     });
 }
 
 /// Returns the server's effective weight. The configured weight is 100, so this is a percentage.
-async fn share(socket: &RuntimeSocket, server: &str) -> u64 {
+async fn effective_weight(socket: &RuntimeSocket, server: &str) -> u64 {
     stat(socket, server, "weight").await.parse().unwrap()
 }
 
 #[test]
 fn slow_start_continues_across_reload_unless_server_moved() {
     sandboxed(async || {
-        let (home, mut proxy) = Home::opened().await;
-        let other = application("other").await.port();
-        let [(one, one_port), (two, two_port)] = [unheard(), unheard()];
+        let (home, mut proxy) = Home::with_proxy().await;
+        let other = spawn_app("other").await.port();
+        let [(one, one_port), (two, two_port)] = [reserve_port(), reserve_port()];
         let spec = |seconds: u16, two_port: u16| {
             format!(
                 "version: 1\nfrontends: [{{name: web, timeouts: {{client: {seconds}s}}, binds: [{{port: 8080}}], default_backend: app}}]\nbackends:\n\
@@ -103,33 +103,33 @@ fn slow_start_continues_across_reload_unless_server_moved() {
         apply(&mut proxy, &spec(10, two_port), 1).await;
         let before = socket(&home, 1);
         for server in ["one", "two"] {
-            becomes(&before, server, "DOWN").await;
+            wait_for_status(&before, server, "DOWN").await;
         }
         let _listeners = [one.listen(64).unwrap(), two.listen(64).unwrap()];
         for server in ["one", "two"] {
-            becomes(&before, server, "UP").await;
+            wait_for_status(&before, server, "UP").await;
         }
         let up_at = Instant::now();
-        until("server one reaches 30% of its weight", async || {
-            share(&before, "one").await >= 30
+        wait_until("server one reaches 30% of its weight", async || {
+            effective_weight(&before, "one").await >= 30
         })
         .await;
         let applied = apply(&mut proxy, &spec(11, other), 2).await;
-        assert_eq!(applied.change, Change::Reload);
+        assert_eq!(applied.change, ApplyMethod::Reload);
         let after = socket(&home, 2);
-        let weight_after_reload = share(&after, "one").await;
+        let weight_after_reload = effective_weight(&after, "one").await;
         assert!((30..100).contains(&weight_after_reload), "{weight_after_reload} %");
-        assert_eq!(share(&after, "two").await, 100, "the moved server's state is reset");
+        assert_eq!(effective_weight(&after, "two").await, 100, "the moved server's state is reset");
         let unchanged = apply(&mut proxy, &spec(11, other), 2).await;
-        assert_eq!(unchanged.change, Change::Nothing, "slow start is not drift");
+        assert_eq!(unchanged.change, ApplyMethod::Nothing, "slow start is not drift");
         let applied = apply(&mut proxy, &spec(12, other), 3).await;
-        assert_eq!(applied.change, Change::Reload);
+        assert_eq!(applied.change, ApplyMethod::Reload);
         let last = socket(&home, 3);
-        let weight_after_second_reload = share(&last, "one").await;
+        let weight_after_second_reload = effective_weight(&last, "one").await;
         assert!((weight_after_reload..100).contains(&weight_after_second_reload), "{weight_after_second_reload} %");
-        until("server one reaches its full weight", async || {
+        wait_until("server one reaches its full weight", async || {
             proxy.observe().await;
-            share(&last, "one").await == 100
+            effective_weight(&last, "one").await == 100
         })
         .await;
         let elapsed = up_at.elapsed();
@@ -139,7 +139,7 @@ fn slow_start_continues_across_reload_unless_server_moved() {
 }
 
 /// Reserves a port without listening on it.
-fn unheard() -> (tokio::net::TcpSocket, u16) {
+fn reserve_port() -> (tokio::net::TcpSocket, u16) {
     let socket = tokio::net::TcpSocket::new_v4().unwrap();
     socket.bind("127.0.0.1:0".parse().unwrap()).unwrap();
     let port = socket.local_addr().unwrap().port();
@@ -147,7 +147,7 @@ fn unheard() -> (tokio::net::TcpSocket, u16) {
 }
 
 /// Returns the result of the server's last check, such as `L7OK` or `L4CON`, or `None` if no result is available yet.
-async fn checked(socket: &RuntimeSocket, server: &str) -> Option<String> {
+async fn check_result(socket: &RuntimeSocket, server: &str) -> Option<String> {
     let check_status = stat(socket, server, "check_status").await;
     let has_result = !(check_status.is_empty() || check_status == "INI" || check_status.starts_with('*'));
     has_result.then_some(check_status)
@@ -156,8 +156,8 @@ async fn checked(socket: &RuntimeSocket, server: &str) -> Option<String> {
 #[test]
 fn tls_server_added_at_runtime_is_checked_over_tls() {
     sandboxed(async || {
-        let (home, mut proxy) = Home::opened().await;
-        home.certify("app.pem", "app.example.com");
+        let (home, mut proxy) = Home::with_proxy().await;
+        home.write_certificate("app.pem", "app.example.com");
         let spec = |servers: &str| {
             format!(
                 "version: 1\nfrontends:\n- {{name: web, binds: [{{port: 8080}}], default_backend: app}}\n\
@@ -171,12 +171,12 @@ fn tls_server_added_at_runtime_is_checked_over_tls() {
         let first = apply(&mut proxy, &spec(&server("one")), 1).await;
         let both = format!("{}, {}", server("one"), server("two"));
         let grown = apply(&mut proxy, &spec(&both), 2).await;
-        assert_eq!((grown.change, grown.pid), (Change::Runtime, first.pid));
+        assert_eq!((grown.change, grown.pid), (ApplyMethod::Runtime, first.pid));
         let socket = socket(&home, 1);
         for name in ["one", "two"] {
             let mut check_status = None;
-            until("the server is checked", async || {
-                check_status = checked(&socket, name).await;
+            wait_until("the server is checked", async || {
+                check_status = check_result(&socket, name).await;
                 check_status.is_some()
             })
             .await;

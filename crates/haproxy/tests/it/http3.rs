@@ -3,13 +3,13 @@
 use std::net::SocketAddr;
 use std::process::Command;
 
-use hafleet_model::report::Change;
+use hafleet_model::report::ApplyMethod;
 
-use crate::sandbox::{Home, apply, sandboxed};
-use crate::web::{Traffic, curl, who};
+use crate::harness::{Home, apply, sandboxed};
+use crate::web::{Traffic, curl, served_by};
 
 /// Returns whether the installed HAProxy can act as both HTTP/3 server and client.
-fn speaks_http3() -> bool {
+fn supports_http3() -> bool {
     let output = Command::new("haproxy").arg("-vv").output().unwrap();
     let output = String::from_utf8_lossy(&output.stdout).into_owned();
     let version = output.split(' ').nth(2).unwrap_or_default();
@@ -24,7 +24,7 @@ fn speaks_http3() -> bool {
     is_supported
 }
 
-fn server(maxconn: u16) -> String {
+fn server_spec(maxconn: u16) -> String {
     format!(
         "version: 1\nglobal: {{maxconn: {maxconn}}}\nfrontends:\n- name: web\n  binds: [{{port: 443, http3: true, tls: {{certificates: [app.pem]}}}}]\n\
          \x20 raw: ['http-request return status 200 content-type text/plain lf-string %[req.ver]']\n"
@@ -33,7 +33,7 @@ fn server(maxconn: u16) -> String {
 
 const CLIENTS: usize = 4;
 
-const CLIENT: &str = "version: 1
+const CLIENT_SPEC: &str = "version: 1
 global: {raw: [expose-experimental-directives]}
 frontends: [{name: web, binds: [{port: 8080}], default_backend: app}]
 backends: [{name: app, raw: ['server app quic4@127.0.0.1:443 ssl verify none alpn h3']}]
@@ -41,30 +41,30 @@ backends: [{name: app, raw: ['server app quic4@127.0.0.1:443 ssl verify none alp
 
 #[test]
 fn http3_clients_are_served_across_reloads() {
-    if !speaks_http3() {
+    if !supports_http3() {
         return;
     }
     sandboxed(async || {
-        let (home, mut proxy) = Home::opened().await;
-        home.certify("app.pem", "app.example.com");
-        apply(&mut proxy, &server(100), 1).await;
+        let (home, mut proxy) = Home::with_proxy().await;
+        home.write_certificate("app.pem", "app.example.com");
+        apply(&mut proxy, &server_spec(100), 1).await;
         let response = curl(&["https://127.0.0.1/"]);
         assert_eq!(response.headers["alt-svc"], "h3=\":443\"; ma=3600");
 
-        let (_client_home, mut client) = Home::opened().await;
-        apply(&mut client, CLIENT, 1).await;
+        let (_client_home, mut client) = Home::with_proxy().await;
+        apply(&mut client, CLIENT_SPEC, 1).await;
         let web = SocketAddr::from(([127, 0, 0, 1], 8080));
-        assert_eq!(who(web, "x", "/").await, "3.0");
-        let traffic = Traffic::begin(web, CLIENTS);
-        traffic.flows(50).await;
+        assert_eq!(served_by(web, "x", "/").await, "3.0");
+        let traffic = Traffic::start(web, CLIENTS);
+        traffic.wait_for_responses(50).await;
         for (maxconn, sequence) in [(99, 2), (98, 3)] {
-            let reloaded = apply(&mut proxy, &server(maxconn), sequence).await;
-            assert_eq!(reloaded.change, Change::Reload, "{reloaded:?}");
-            traffic.flows(50).await;
+            let reloaded = apply(&mut proxy, &server_spec(maxconn), sequence).await;
+            assert_eq!(reloaded.change, ApplyMethod::Reload, "{reloaded:?}");
+            traffic.wait_for_responses(50).await;
         }
         // Both processes briefly read from the same UDP socket, so a connection that starts then may be split between
         // them.
-        let lost = traffic.end().await;
+        let lost = traffic.stop().await;
         assert!(lost.len() <= 2 * CLIENTS, "{lost:?}");
     });
 }

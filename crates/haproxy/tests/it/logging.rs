@@ -3,22 +3,22 @@
 use std::net::SocketAddr;
 use std::time::Duration;
 
-use hafleet_haproxy::Logged;
-use hafleet_model::report::Change;
+use hafleet_haproxy::LogEvent;
+use hafleet_model::report::ApplyMethod;
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::TcpStream;
 use tokio::sync::mpsc;
 
-use crate::sandbox::{Home, apply, sandboxed_as_root, until_alone};
-use crate::web::{application, who};
+use crate::harness::{Home, apply, sandboxed_as_root, wait_for_old_processes};
+use crate::web::{spawn_app, served_by};
 
 /// Waits for `line` and returns its timestamp.
-async fn hear(log: &mut mpsc::Receiver<Logged>, line: &str) -> String {
+async fn wait_for_line(log: &mut mpsc::Receiver<LogEvent>, line: &str) -> String {
     let received = async {
         loop {
             let entry = log.recv().await.expect("the log follower is running");
             if entry.line == line {
-                return entry.at;
+                return entry.timestamp;
             }
         }
     };
@@ -31,7 +31,7 @@ async fn hear(log: &mut mpsc::Receiver<Logged>, line: &str) -> String {
 fn agent_receives_logs_from_chroot() {
     sandboxed_as_root(async || {
         let home = Home::new();
-        let app = application("a").await;
+        let app = spawn_app("a").await;
         let chroot = home.path().join("empty");
         std::fs::create_dir(&chroot).unwrap();
         let spec = |maxconn: u16| {
@@ -55,8 +55,8 @@ fn agent_receives_logs_from_chroot() {
             (tokio::spawn(follower), log)
         };
         let (follower, mut log) = follow(String::new());
-        who(web, "x", "/before").await;
-        hear(&mut log, "/before").await;
+        served_by(web, "x", "/before").await;
+        wait_for_line(&mut log, "/before").await;
 
         // The old process logs a request that spans a reload, and then exits.
         let mut slow = TcpStream::connect(web).await.unwrap();
@@ -64,17 +64,17 @@ fn agent_receives_logs_from_chroot() {
             .await
             .unwrap();
         let applied = apply(&mut proxy, &spec(101), 2).await;
-        assert_eq!(applied.change, Change::Reload);
-        who(web, "x", "/after").await;
-        hear(&mut log, "/after").await;
+        assert_eq!(applied.change, ApplyMethod::Reload);
+        served_by(web, "x", "/after").await;
+        wait_for_line(&mut log, "/after").await;
         slow.write_all(b"Connection: close\r\n\r\n").await.unwrap();
         slow.read_to_end(&mut Vec::new()).await.unwrap();
-        let last = hear(&mut log, "/slow").await;
-        until_alone(&mut proxy).await;
+        let last = wait_for_line(&mut log, "/slow").await;
+        wait_for_old_processes(&mut proxy).await;
 
         // A follower that resumes receives the lines logged in the meantime, without duplicates.
         follower.abort();
-        who(web, "x", "/alone").await;
+        served_by(web, "x", "/alone").await;
         let (_follower, mut log) = follow(last);
         assert_eq!(log.recv().await.unwrap().line, "/alone");
     });

@@ -3,10 +3,10 @@
 use std::net::SocketAddr;
 
 use hafleet_haproxy::{HandoverChoice, Proxy};
-use hafleet_model::report::{Change, DataPlaneHealth};
+use hafleet_model::report::{ApplyMethod, DataPlaneHealth};
 
-use crate::sandbox::{Home, apply, is_running, rendered, revision, sandboxed, until};
-use crate::web::{Traffic, application, who};
+use crate::harness::{Home, apply, is_running, render_spec, revision, sandboxed, wait_until};
+use crate::web::{Traffic, spawn_app, served_by};
 
 fn web() -> SocketAddr {
     "127.0.0.1:8080".parse().unwrap()
@@ -32,31 +32,31 @@ fn spec(extra: &str, servers: &[(&str, SocketAddr, u16)]) -> String {
 #[test]
 fn least_disruptive_change_is_chosen() {
     sandboxed(async || {
-        let (home, mut proxy) = Home::opened().await;
+        let (home, mut proxy) = Home::with_proxy().await;
         assert_eq!(proxy.observe().await.health, DataPlaneHealth::Idle);
-        let (a, b) = (application("a").await, application("b").await);
+        let (a, b) = (spawn_app("a").await, spawn_app("b").await);
 
         let first = apply(&mut proxy, &spec("", &[("one", a, 100)]), 1).await;
-        assert_eq!(first.change, Change::Start);
-        assert_eq!(who(web(), "x", "/").await, "a");
+        assert_eq!(first.change, ApplyMethod::Start);
+        assert_eq!(served_by(web(), "x", "/").await, "a");
 
         let unchanged = apply(&mut proxy, &spec("", &[("one", a, 100)]), 2).await;
-        assert_eq!((unchanged.change, unchanged.pid), (Change::Nothing, first.pid));
+        assert_eq!((unchanged.change, unchanged.pid), (ApplyMethod::Nothing, first.pid));
         assert_eq!(proxy.applied_revision(), Some(revision(2)));
 
         let moved = apply(&mut proxy, &spec("", &[("one", b, 50)]), 3).await;
-        assert_eq!((moved.change, moved.pid), (Change::Runtime, first.pid));
+        assert_eq!((moved.change, moved.pid), (ApplyMethod::Runtime, first.pid));
         assert_eq!(moved.plan.steps.len(), 2);
-        assert_eq!(who(web(), "x", "/").await, "b");
+        assert_eq!(served_by(web(), "x", "/").await, "b");
         let line = format!("server one 127.0.0.1:{} weight 50", b.port());
         assert!(home.config().contains(&line), "the file matches the running process");
 
         let timeouts = ", timeouts: {client: 77s}";
         let reloaded = apply(&mut proxy, &spec(timeouts, &[("one", a, 50)]), 4).await;
-        assert_eq!(reloaded.change, Change::Reload);
+        assert_eq!(reloaded.change, ApplyMethod::Reload);
         assert_ne!(reloaded.pid, first.pid);
         assert!(reloaded.handover.unwrap().starts_with("pass-fds"));
-        until("the old process exits", async || !is_running(first.pid)).await;
+        wait_until("the old process exits", async || !is_running(first.pid)).await;
         let status = proxy.observe().await;
         assert_eq!(
             (status.health, status.pid, status.old_processes),
@@ -69,14 +69,14 @@ fn least_disruptive_change_is_chosen() {
 #[test]
 fn manual_changes_are_reverted() {
     sandboxed(async || {
-        let (home, mut proxy) = Home::opened().await;
-        let a = application("a").await;
+        let (home, mut proxy) = Home::with_proxy().await;
+        let a = spawn_app("a").await;
         let text = spec("", &[("one", a, 100)]);
         apply(&mut proxy, &text, 1).await;
         let socket = hafleet_haproxy::RuntimeSocket::new(home.path().join("run/haproxy-1.sock"));
         let manual_command =
             hafleet_haproxy::runtime::Command::new(&["set", "server", "app/one", "weight", "7"]);
-        socket.tell(&manual_command.unwrap()).await.unwrap();
+        socket.execute(&manual_command.unwrap()).await.unwrap();
         std::fs::write(home.path().join("haproxy.cfg"), "edited\n").unwrap();
         let applied = apply(&mut proxy, &text, 2).await;
         assert_eq!(
@@ -107,21 +107,21 @@ async fn reload_under_traffic(choice: HandoverChoice) -> (Vec<String>, u64) {
     let mut settings = home.settings();
     settings.handover = choice;
     let mut proxy = Proxy::open(settings).await.unwrap();
-    let a = application("a").await;
+    let a = spawn_app("a").await;
     apply(&mut proxy, &spec("", &[("one", a, 100)]), 1).await;
-    let traffic = Traffic::begin(web(), 8);
+    let traffic = Traffic::start(web(), 8);
     for sequence in 2..7 {
-        traffic.flows(100).await;
+        traffic.wait_for_responses(100).await;
         let text = spec(
             &format!(", timeouts: {{client: {}s}}", 1000 + sequence),
             &[("one", a, 100)],
         );
         let applied = apply(&mut proxy, &text, sequence).await;
-        assert_eq!(applied.change, Change::Reload);
+        assert_eq!(applied.change, ApplyMethod::Reload);
     }
-    traffic.flows(100).await;
-    let responses = traffic.answered();
-    let failures = traffic.end().await;
+    traffic.wait_for_responses(100).await;
+    let responses = traffic.responses();
+    let failures = traffic.stop().await;
     proxy.stop(std::time::Duration::from_secs(2)).await;
     (failures, responses)
 }
@@ -154,37 +154,37 @@ fn handover_none_loses_few_requests() {
 #[test]
 fn inspector_works_during_reload() {
     sandboxed(async || {
-        let (_home, mut proxy) = Home::opened().await;
-        let a = application("a").await;
+        let (_home, mut proxy) = Home::with_proxy().await;
+        let a = spawn_app("a").await;
         apply(&mut proxy, &spec("", &[("one", a, 100)]), 1).await;
         let inspector = proxy.inspector();
-        let desired = rendered(
+        let desired = render_spec(
             &proxy,
             &spec(", timeouts: {client: 7s}", &[("one", a, 100)]),
         );
-        let candidate = rendered(&proxy, &spec("", &[("one", a, 3)]));
+        let candidate = render_spec(&proxy, &spec("", &[("one", a, 3)]));
         let (applied, plan) = tokio::join!(proxy.apply(&desired, revision(2)), async {
             inspector.check(&candidate).await.unwrap();
             inspector.plan(&candidate).await.unwrap()
         });
-        assert_eq!(applied.unwrap().change, Change::Reload);
-        assert!(matches!(plan.change, Change::Runtime | Change::Reload));
+        assert_eq!(applied.unwrap().change, ApplyMethod::Reload);
+        assert!(matches!(plan.change, ApplyMethod::Runtime | ApplyMethod::Reload));
     });
 }
 
 #[test]
 fn template_is_applied_verbatim() {
     sandboxed(async || {
-        let (_home, mut proxy) = Home::opened().await;
-        let a = application("a").await;
+        let (_home, mut proxy) = Home::with_proxy().await;
+        let a = spawn_app("a").await;
         let text = format!(
             "version: 1\nvars: {{port: {}}}\ntemplate: |\n  defaults\n    mode http\n    timeout connect 1s\n    timeout client 1s\n    \
              timeout server 1s\n  listen web\n    bind {{{{ node.address }}}}:8080\n    server a 127.0.0.1:{{{{ vars.port }}}}\n",
             a.port()
         );
-        assert_eq!(apply(&mut proxy, &text, 1).await.change, Change::Start);
-        assert_eq!(who(web(), "x", "/").await, "a");
-        assert_eq!(apply(&mut proxy, &text, 2).await.change, Change::Nothing);
+        assert_eq!(apply(&mut proxy, &text, 1).await.change, ApplyMethod::Start);
+        assert_eq!(served_by(web(), "x", "/").await, "a");
+        assert_eq!(apply(&mut proxy, &text, 2).await.change, ApplyMethod::Nothing);
         let changed = text.replace("timeout client 1s", "timeout client 2s");
         let applied = apply(&mut proxy, &changed, 3).await;
         assert_eq!(applied.plan.reason, "defaults changed");

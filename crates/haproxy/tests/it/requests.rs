@@ -1,10 +1,10 @@
 //! Frontend request processing: forwarding headers, access control, rate limits, header rules, redirects and logging.
 
-use hafleet_model::report::Change;
+use hafleet_model::report::ApplyMethod;
 use tokio::net::UdpSocket;
 
-use crate::sandbox::{Home, apply, sandboxed, until};
-use crate::web::{Answer, curl};
+use crate::harness::{Home, apply, sandboxed, wait_until};
+use crate::web::{Response, curl};
 
 const WEB: &str = "http://127.0.0.1:8080";
 
@@ -27,7 +27,7 @@ backends:
     )
 }
 
-fn header<'a>(response: &'a Answer, name: &str) -> &'a str {
+fn header<'a>(response: &'a Response, name: &str) -> &'a str {
     response.headers.get(name).map_or("", String::as_str)
 }
 
@@ -42,8 +42,8 @@ fn status(address: &str, more: &[&str], path: &str) -> u16 {
 #[test]
 fn forwarded_headers_are_accepted_only_from_trusted_proxies() {
     sandboxed(async || {
-        let (home, mut proxy) = Home::opened().await;
-        home.certify("site.pem", "site.example");
+        let (home, mut proxy) = Home::with_proxy().await;
+        home.write_certificate("site.pem", "site.example");
         let forged = [
             "-H",
             "X-Forwarded-For: 6.6.6.6, 192.0.2.9, 10.1.1.1",
@@ -69,7 +69,7 @@ fn forwarded_headers_are_accepted_only_from_trusted_proxies() {
         assert_eq!(echoed(WEB), "127.0.0.1 http shop.example 8080||");
         let trusting = "forwarded: {trusted: [10.0.0.0/8, 127.0.0.1]}";
         let applied = apply(&mut proxy, &spec(trusting), 4).await;
-        assert_eq!(applied.change, Change::Runtime, "{applied:?}");
+        assert_eq!(applied.change, ApplyMethod::Runtime, "{applied:?}");
         assert_eq!(echoed(WEB), "192.0.2.9 https shop.example 443||");
         // A proxy sends the requests of different clients over one connection.
         let second = format!("{WEB}/2");
@@ -89,22 +89,22 @@ fn forwarded_headers_are_accepted_only_from_trusted_proxies() {
     });
 }
 
-const TRUSTING: &str = "forwarded: {trusted: [127.0.0.1]}\n  ";
+const TRUST_LOCALHOST: &str = "forwarded: {trusted: [127.0.0.1]}\n  ";
 
 #[test]
 fn access_is_controlled_by_cidr_and_password() {
     sandboxed(async || {
-        let (home, mut proxy) = Home::opened().await;
-        home.certify("site.pem", "site.example");
+        let (home, mut proxy) = Home::with_proxy().await;
+        home.write_certificate("site.pem", "site.example");
         let blocked = home.path().join("blocked.lst");
         std::fs::write(&blocked, "198.51.100.0/24\r\n").unwrap();
         let access = |denied: &str| {
             let blocked = blocked.display();
             spec(&format!(
-                "{TRUSTING}access:\n  - {{deny: [{denied}], deny_file: {blocked}}}\n  \
+                "{TRUST_LOCALHOST}access:\n  - {{deny: [{denied}], deny_file: {blocked}}}\n  \
                  - {{path_prefix: /admin, allow: [10.0.0.0/8, '2001:db8::/32']}}\n  \
                  - {{path_prefix: /staff, realm: \"Staff's \\\"own\\\"\", without_password: [10.0.0.0/8], users: \
-                 {{ada: {HASH}}}}}"
+                 {{ada: {PASSWORD_HASH}}}}}"
             ))
         };
         apply(&mut proxy, &access("192.0.2.0/25"), 1).await;
@@ -130,21 +130,21 @@ fn access_is_controlled_by_cidr_and_password() {
         ]);
         assert!(header(&response, "www-authenticate").contains("Staff's"));
         let applied = apply(&mut proxy, &access("192.0.2.0/24"), 2).await;
-        assert_eq!(applied.change, Change::Runtime, "{applied:?}");
+        assert_eq!(applied.change, ApplyMethod::Runtime, "{applied:?}");
         assert_eq!(status("192.0.2.200", &[], "/"), 403);
     });
 }
 
-const HASH: &str = "$6$saltsalt$A8r6jSkJP7BHLY23HRRfR.EhZ3aw17xdAOlPURxPmbT7v6cX9TZmFz664wGl7n5afmCpoMx5bAHeJNR7bkjf51";
+const PASSWORD_HASH: &str = "$6$saltsalt$A8r6jSkJP7BHLY23HRRfR.EhZ3aw17xdAOlPURxPmbT7v6cX9TZmFz664wGl7n5afmCpoMx5bAHeJNR7bkjf51";
 
 #[test]
 fn rate_limits_return_429() {
     sandboxed(async || {
-        let (home, mut proxy) = Home::opened().await;
-        home.certify("site.pem", "site.example");
+        let (home, mut proxy) = Home::with_proxy().await;
+        home.write_certificate("site.pem", "site.example");
         let limits = |max_requests: u32| {
             spec(&format!(
-                "{TRUSTING}rate_limits:\n  - {{requests: {max_requests}, per: 1m, except_networks: [10.0.0.0/8], except_paths: [/assets]}}\n  \
+                "{TRUST_LOCALHOST}rate_limits:\n  - {{requests: {max_requests}, per: 1m, except_networks: [10.0.0.0/8], except_paths: [/assets]}}\n  \
                  - {{requests: 1, per: 1m, by: header, header: X-Key, path_prefix: /api}}\n  \
                  - {{requests: 2, per: 1m, by: path, path_prefix: /search}}"
             ))
@@ -162,7 +162,7 @@ fn rate_limits_return_429() {
         assert_eq!(statuses("10.0.0.1", &["-H", "X-Key: b"], "/api", 1), [200]);
         assert_eq!(statuses("10.0.0.1", &[], "/search?q=1", 3), [200, 200, 429]);
         let applied = apply(&mut proxy, &limits(100), 2).await;
-        assert_eq!(applied.change, Change::Runtime, "{applied:?}");
+        assert_eq!(applied.change, ApplyMethod::Runtime, "{applied:?}");
         assert_eq!(statuses("192.0.2.1", &[], "/", 1), [200]);
     });
 }
@@ -170,8 +170,8 @@ fn rate_limits_return_429() {
 #[test]
 fn header_rules_apply_and_values_are_literal() {
     sandboxed(async || {
-        let (home, mut proxy) = Home::opened().await;
-        home.certify("site.pem", "site.example");
+        let (home, mut proxy) = Home::with_proxy().await;
+        home.write_certificate("site.pem", "site.example");
         let fields = r#"request_headers: {set: {X-Set: "it's # \"5%\" $HOME \\n { }"}}
   response_headers: {set: {X-Frame-Options: DENY}, add: {X-More: a, x-more2: "-f /x"}, remove: [Content-Type]}
   hsts: {subdomains: true}
@@ -200,7 +200,7 @@ fn header_rules_apply_and_values_are_literal() {
         assert_eq!(header(&over_tls, "strict-transport-security"), expected);
         let origin = "Origin: https://app.example";
         let cors_response = curl(&["-H", origin, WEB]);
-        let allowed = |response: &Answer| header(response, "access-control-allow-origin").to_owned();
+        let allowed = |response: &Response| header(response, "access-control-allow-origin").to_owned();
         assert_eq!(allowed(&cors_response), "https://app.example");
         assert_eq!(header(&cors_response, "access-control-allow-credentials"), "true");
         assert_eq!(header(&cors_response, "vary"), "Origin");
@@ -222,10 +222,10 @@ fn header_rules_apply_and_values_are_literal() {
 #[test]
 fn redirects_have_expected_location_and_are_not_open() {
     sandboxed(async || {
-        let (home, mut proxy) = Home::opened().await;
-        home.certify("site.pem", "site.example");
+        let (home, mut proxy) = Home::with_proxy().await;
+        home.write_certificate("site.pem", "site.example");
         let fields = format!(
-            "{TRUSTING}redirects:\n  \
+            "{TRUST_LOCALHOST}redirects:\n  \
              - {{host: example.com, www: add, code: 301}}\n  \
              - {{www: remove, host: www.other.example}}\n  \
              - {{path: /, location: /start}}\n  \
@@ -288,11 +288,11 @@ fn redirects_have_expected_location_and_are_not_open() {
 #[test]
 fn requests_are_logged_as_json_or_clf() {
     sandboxed(async || {
-        let (home, mut proxy) = Home::opened().await;
-        home.certify("site.pem", "site.example");
+        let (home, mut proxy) = Home::with_proxy().await;
+        home.write_certificate("site.pem", "site.example");
         let logs = UdpSocket::bind("127.0.0.1:0").await.unwrap();
         let target = logs.local_addr().unwrap();
-        let fields = format!("{TRUSTING}log: {{target: '{target}', format: json}}");
+        let fields = format!("{TRUST_LOCALHOST}log: {{target: '{target}', format: json}}");
         apply(&mut proxy, &spec(&fields), 1).await;
         let url = format!("{WEB}/a%22?q=\"x\\{}", "y".repeat(1500));
         let user_agent = "Mozilla/5.0 (KHTML, like \"Gecko\") \\";
@@ -300,7 +300,7 @@ fn requests_are_logged_as_json_or_clf() {
         assert_eq!(response.status, 200);
         let mut bytes = vec![0; 65536];
         let mut line = String::new();
-        until("the request is logged", async || {
+        wait_until("the request is logged", async || {
             let length = logs.recv(&mut bytes).await.unwrap();
             line = String::from_utf8_lossy(&bytes[..length]).into_owned();
             line.contains("Mozilla")
@@ -319,7 +319,7 @@ fn requests_are_logged_as_json_or_clf() {
         let clf = format!("log: {{target: '{target}', format: clf}}");
         apply(&mut proxy, &spec(&clf), 2).await;
         curl(&[WEB]);
-        until("the request is logged in CLF", async || {
+        wait_until("the request is logged in CLF", async || {
             let length = logs.recv(&mut bytes).await.unwrap();
             String::from_utf8_lossy(&bytes[..length]).contains("\"GET / HTTP/1.1\" 200")
         })

@@ -4,11 +4,11 @@ use std::net::SocketAddr;
 use std::process::Command;
 
 use hafleet_haproxy::HandoverChoice;
-use hafleet_model::report::{Change, DataPlaneHealth};
+use hafleet_model::report::{ApplyMethod, DataPlaneHealth};
 
 use crate::health::socket;
-use crate::sandbox::{Home, apply, sandboxed, until};
-use crate::web::{application, ask, who};
+use crate::harness::{Home, apply, sandboxed, wait_until};
+use crate::web::{spawn_app, http_get, served_by};
 
 const WEB: &str = "127.0.0.1:8080";
 
@@ -19,7 +19,7 @@ fn web() -> SocketAddr {
 async fn backends(names: &[&'static str]) -> String {
     let mut text = "backends:\n".to_owned();
     for name in names {
-        let port = application(name).await.port();
+        let port = spawn_app(name).await.port();
         text.push_str(&format!(
             "- {{name: {name}, servers: [{{name: one, address: 127.0.0.1, port: {port}}}]}}\n"
         ));
@@ -30,7 +30,7 @@ async fn backends(names: &[&'static str]) -> String {
 #[test]
 fn first_matching_route_wins() {
     sandboxed(async || {
-        let (_home, mut proxy) = Home::opened().await;
+        let (_home, mut proxy) = Home::with_proxy().await;
         let spec = format!(
             "version: 1\nfrontends:\n- name: web\n  binds: [{{port: 8080}}]\n  routes:\n\
              \x20 - {{host: Shop.example.com, path_prefix: /api/, backend: both}}\n\
@@ -41,7 +41,7 @@ fn first_matching_route_wins() {
             backends(&["both", "host", "wild", "path", "rest"]).await
         );
         let applied = apply(&mut proxy, &spec, 1).await;
-        assert_eq!(applied.change, Change::Start);
+        assert_eq!(applied.change, ApplyMethod::Start);
         let cases = [
             ("shop.example.com", "/api", "both"),
             ("SHOP.example.com:8080", "/api/", "both"),
@@ -62,11 +62,11 @@ fn first_matching_route_wins() {
             ("[::1]:8080", "/", "host"),
         ];
         for (host, path, expected) in cases {
-            assert_eq!(who(web(), host, path).await, expected, "{host} {path}");
+            assert_eq!(served_by(web(), host, path).await, expected, "{host} {path}");
         }
         let v6: SocketAddr = "[::1]:8080".parse().unwrap();
         assert_eq!(
-            who(v6, "x", "/").await,
+            served_by(v6, "x", "/").await,
             "rest",
             "a wildcard bind accepts IPv4 and IPv6"
         );
@@ -77,7 +77,7 @@ fn first_matching_route_wins() {
 #[test]
 fn redirects_have_configured_status_and_location() {
     sandboxed(async || {
-        let (_home, mut proxy) = Home::opened().await;
+        let (_home, mut proxy) = Home::with_proxy().await;
         let spec = format!(
             "version: 1\nfrontends:\n- name: web\n  binds: [{{port: 8080}}]\n  redirects:\n\
              \x20 - {{host: old.com, prefix: 'https://new.com/a%20b%[path]', code: 301}}\n\
@@ -93,12 +93,12 @@ fn redirects_have_configured_status_and_location() {
             ("x", "/secure/y", 308, "https://x/secure/y"),
         ];
         for (host, path, status, location) in cases {
-            let response = ask(web(), host, path, "").await.unwrap();
+            let response = http_get(web(), host, path, "").await.unwrap();
             assert_eq!(response.status, status);
             assert_eq!(response.headers["location"], location);
         }
         assert_eq!(
-            who(web(), "x", "/plain").await,
+            served_by(web(), "x", "/plain").await,
             "rest",
             "the request already uses HTTP"
         );
@@ -108,8 +108,8 @@ fn redirects_have_configured_status_and_location() {
 #[test]
 fn cookie_makes_sessions_sticky() {
     sandboxed(async || {
-        let (_home, mut proxy) = Home::opened().await;
-        let (a, b) = (application("a").await, application("b").await);
+        let (_home, mut proxy) = Home::with_proxy().await;
+        let (a, b) = (spawn_app("a").await, spawn_app("b").await);
         let spec = format!(
             "version: 1\nfrontends:\n- {{name: web, binds: [{{port: 8080}}], default_backend: app}}\nbackends:\n- name: app\n  \
              cookie: {{name: SRV}}\n  servers:\n  - {{name: a, address: 127.0.0.1, port: {}}}\n  - {{name: b, address: 127.0.0.1, port: {}}}\n",
@@ -117,14 +117,14 @@ fn cookie_makes_sessions_sticky() {
             b.port()
         );
         apply(&mut proxy, &spec, 1).await;
-        let first = ask(web(), "x", "/", "").await.unwrap();
+        let first = http_get(web(), "x", "/", "").await.unwrap();
         let cookie = &first.headers["set-cookie"];
         assert!(
             cookie.starts_with(&format!("SRV={}", first.body)) && cookie.contains("HttpOnly"),
             "{cookie}"
         );
         for server in ["a", "b", "a", "a", "b"] {
-            let response = ask(web(), "x", "/", &format!("Cookie: SRV={server}\r\n"))
+            let response = http_get(web(), "x", "/", &format!("Cookie: SRV={server}\r\n"))
                 .await
                 .unwrap();
             assert_eq!(response.body, server);
@@ -135,8 +135,8 @@ fn cookie_makes_sessions_sticky() {
 #[test]
 fn tls_uses_node_certificate() {
     sandboxed(async || {
-        let (home, mut proxy) = Home::opened().await;
-        let certificate = home.certify("shop.pem", "shop.example.com");
+        let (home, mut proxy) = Home::with_proxy().await;
+        let certificate = home.write_certificate("shop.pem", "shop.example.com");
         std::fs::write(home.path().join("certs/ca.pem"), certificate).unwrap();
         // The inner frontend serves TLS; the outer one is its client and verifies it.
         let spec = format!(
@@ -151,16 +151,16 @@ fn tls_uses_node_certificate() {
         );
         apply(&mut proxy, &spec, 1).await;
         let socket = socket(&home, 1);
-        until("the health check succeeds over TLS", async || {
+        wait_until("the health check succeeds over TLS", async || {
             let stats = socket.stat().await.unwrap();
             let check = stats.server("tls", "i").unwrap().field("check_status");
             check.is_some_and(|check| check.ends_with("L7OK"))
         })
         .await;
-        assert_eq!(who(web(), "x", "/").await, "app");
-        assert_eq!(who(web(), "x", "/plain").await, "302", "the request arrived over TLS");
+        assert_eq!(served_by(web(), "x", "/").await, "app");
+        assert_eq!(served_by(web(), "x", "/plain").await, "302", "the request arrived over TLS");
         assert_eq!(
-            who("127.0.0.1:8081".parse().unwrap(), "x", "/").await,
+            served_by("127.0.0.1:8081".parse().unwrap(), "x", "/").await,
             "503",
             "the certificate does not match server_name"
         );
@@ -183,16 +183,16 @@ fn unresolvable_hostname_affects_only_its_server() {
         let mut settings = home.settings();
         settings.handover = HandoverChoice::Auto;
         let mut proxy = hafleet_haproxy::Proxy::open(settings).await.unwrap();
-        let port = application("a").await.port();
+        let port = spawn_app("a").await.port();
         let spec = format!(
             "version: 1\nfrontends:\n- {{name: web, binds: [{{port: 8080}}], default_backend: app}}\nbackends:\n- name: app\n  \
              servers: [{{name: a, address: 127.0.0.1, port: {port}}}, {{name: b, address: no.such.invalid, port: 80}}]\n"
         );
         apply(&mut proxy, &spec, 1).await;
         for _ in 0..4 {
-            assert_eq!(who(web(), "x", "/").await, "a");
+            assert_eq!(served_by(web(), "x", "/").await, "a");
         }
         let again = apply(&mut proxy, &spec, 2).await;
-        assert_eq!(again.change, Change::Nothing, "{}", again.plan.reason);
+        assert_eq!(again.change, ApplyMethod::Nothing, "{}", again.plan.reason);
     });
 }

@@ -7,12 +7,12 @@ use std::process::Command;
 use std::time::Duration;
 
 use hafleet_haproxy::{ApplyError, ProcessMode, Proxy, ServiceError, Settings};
-use hafleet_model::report::{Change, DataPlaneHealth};
+use hafleet_model::report::{ApplyMethod, DataPlaneHealth};
 
-use crate::sandbox::{
-    Home, apply, is_running, refusal, rendered, revision, sandboxed_as_root, until, until_alone,
+use crate::harness::{
+    Home, apply, is_running, apply_err, render_spec, revision, sandboxed_as_root, wait_until, wait_for_old_processes,
 };
-use crate::web::{Traffic, application, who};
+use crate::web::{Traffic, spawn_app, served_by};
 
 fn web() -> SocketAddr {
     "127.0.0.1:8080".parse().unwrap()
@@ -25,13 +25,13 @@ fn spec(app: u16, seconds: u64, binds: &str) -> String {
     )
 }
 
-fn script(path: &Path, text: &str) {
+fn write_script(path: &Path, text: &str) {
     std::fs::write(path, format!("#!/bin/sh\n{text}")).unwrap();
     std::fs::set_permissions(path, std::fs::Permissions::from_mode(0o755)).unwrap();
 }
 
 /// Creates a service directory with a space in its name. Returns it and the configuration path.
-fn service(home: &Home) -> (PathBuf, PathBuf) {
+fn create_service_dir(home: &Home) -> (PathBuf, PathBuf) {
     let dir = home.path().canonicalize().unwrap().join("the service");
     std::fs::create_dir(&dir).unwrap();
     let config = dir.join("haproxy.cfg");
@@ -46,10 +46,10 @@ fn settings(home: &Home, config: &Path, process: ProcessMode) -> Settings {
 }
 
 /// Starts a master that daemonizes.
-const DAEMON: &str = "exec haproxy -W -D -f \"$1\" -p master.pid -S \"$PWD/master.sock\"";
+const START_DAEMON: &str = "exec haproxy -W -D -f \"$1\" -p master.pid -S \"$PWD/master.sock\"";
 
 /// Starts a master as systemd does (`Type=notify`): in the foreground, waiting for its readiness notification.
-const NOTIFYING: &str = "python3 - \"$1\" <<'END'\n\
+const START_NOTIFY: &str = "python3 - \"$1\" <<'END'\n\
     import os, socket, subprocess, sys\n\
     notify = socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM)\n\
     notify.bind('notify.sock')\n\
@@ -65,7 +65,7 @@ const NOTIFYING: &str = "python3 - \"$1\" <<'END'\n\
 
 /// Installs a fake systemctl that runs the shell script `start` to start the service. Returns false if it cannot shadow
 /// the real one in `PATH`.
-fn stand_in(dir: &Path, config: &Path, start: &str) -> bool {
+fn install_fake_systemctl(dir: &Path, config: &Path, start: &str) -> bool {
     let install_dir = "/usr/local/sbin";
     let is_first = std::env::var("PATH").is_ok_and(|path| {
         let position = path.split(':').position(|dir| dir == install_dir);
@@ -85,7 +85,7 @@ fn stand_in(dir: &Path, config: &Path, start: &str) -> bool {
         "cd '{dir}'; echo \"$@\" >> calls\ncase $1 in\nstart)\nset -- '{config}'\n{start}\n;;\n\
          reload) [ -e broken ] || kill -USR2 $(cat master.pid) ;;\nesac\n"
     );
-    script(&bin.join("systemctl"), &text);
+    write_script(&bin.join("systemctl"), &text);
     let mut mount = Command::new("mount");
     mount.arg("--bind").arg(&bin).arg(install_dir);
     mount.status().unwrap().success()
@@ -94,7 +94,7 @@ fn stand_in(dir: &Path, config: &Path, start: &str) -> bool {
 #[test]
 #[ignore = "needs root"]
 fn systemd_reloads_daemonized_master() {
-    sandboxed_as_root(async || a_master_serves(DAEMON).await);
+    sandboxed_as_root(async || assert_systemd_manages_master(START_DAEMON).await);
 }
 
 #[test]
@@ -105,13 +105,13 @@ fn systemd_reloads_notifying_master() {
         eprintln!("skipped: this HAProxy was built without systemd");
         return;
     }
-    sandboxed_as_root(async || a_master_serves(NOTIFYING).await);
+    sandboxed_as_root(async || assert_systemd_manages_master(START_NOTIFY).await);
 }
 
-async fn a_master_serves(start: &str) {
+async fn assert_systemd_manages_master(start: &str) {
     let home = Home::new();
-    let (dir, config) = service(&home);
-    if !stand_in(&dir, &config, start) {
+    let (dir, config) = create_service_dir(&home);
+    if !install_fake_systemctl(&dir, &config, start) {
         return;
     }
     let unit = "haproxy.service".to_owned();
@@ -120,29 +120,29 @@ async fn a_master_serves(start: &str) {
     // HAProxy tries for 2 s to bind.
     settings.verify_timeout = Duration::from_secs(5);
     let mut proxy = Proxy::open(settings.clone()).await.unwrap();
-    let a = application("a").await.port();
+    let a = spawn_app("a").await.port();
     let first = apply(&mut proxy, &spec(a, 100, ""), 1).await;
-    assert_eq!(first.change, Change::Start);
-    assert_eq!(who(web(), "x", "/").await, "a");
+    assert_eq!(first.change, ApplyMethod::Start);
+    assert_eq!(served_by(web(), "x", "/").await, "a");
     let master = std::fs::read_to_string(dir.join("master.pid")).unwrap();
     let master: u32 = master.trim().parse().unwrap();
     assert_ne!(first.pid, master, "the worker serves");
     let command_line = std::fs::read_to_string(format!("/proc/{master}/cmdline")).unwrap();
     let is_notifying = command_line.split('\0').any(|word| word == "-Ws");
-    assert_eq!(is_notifying, start == NOTIFYING, "{command_line}");
+    assert_eq!(is_notifying, start == START_NOTIFY, "{command_line}");
 
-    let traffic = Traffic::begin(web(), 6);
+    let traffic = Traffic::start(web(), 6);
     let mut last = first.pid;
     for sequence in 2..5 {
-        traffic.flows(50).await;
+        traffic.wait_for_responses(50).await;
         let applied = apply(&mut proxy, &spec(a, 100 + sequence, ""), sequence).await;
-        assert_eq!(applied.change, Change::Reload);
+        assert_eq!(applied.change, ApplyMethod::Reload);
         assert!(applied.handover.unwrap().starts_with("migrate: "));
         assert_ne!(applied.pid, last);
         last = applied.pid;
     }
-    traffic.flows(50).await;
-    assert_eq!(traffic.end().await, Vec::<String>::new());
+    traffic.wait_for_responses(50).await;
+    assert_eq!(traffic.stop().await, Vec::<String>::new());
     assert!(is_running(master));
     let calls = std::fs::read_to_string(dir.join("calls")).unwrap();
     let reload = "reload haproxy.service\n";
@@ -156,19 +156,19 @@ async fn a_master_serves(start: &str) {
     let mut proxy = Proxy::open(settings).await.unwrap();
     assert_eq!(proxy.observe().await.pid, Some(last));
     let unchanged = apply(&mut proxy, &spec(a, 104, ""), 4).await;
-    assert_eq!((unchanged.change, unchanged.pid), (Change::Nothing, last));
+    assert_eq!((unchanged.change, unchanged.pid), (ApplyMethod::Nothing, last));
 
     // A runtime change needs no reload.
     let reweighted = spec(a, 104, "").replace(&format!("port: {a}"), &format!("port: {a}, weight: 7"));
     let applied_at_runtime = apply(&mut proxy, &reweighted, 5).await;
-    assert_eq!((applied_at_runtime.change, applied_at_runtime.pid), (Change::Runtime, last));
+    assert_eq!((applied_at_runtime.change, applied_at_runtime.pid), (ApplyMethod::Runtime, last));
 
     // The agent also finds the new worker after a manual reload.
     let manual_reload = Command::new("systemctl")
         .args(["reload", "haproxy"])
         .status();
     assert!(manual_reload.unwrap().success());
-    until("the next worker is found", async || {
+    wait_until("the next worker is found", async || {
         let status = proxy.observe().await;
         status.health == DataPlaneHealth::Up && status.pid != Some(last)
     })
@@ -180,32 +180,32 @@ async fn a_master_serves(start: &str) {
         "{}raw: |\n  frontend other\n    bind unix@/nowhere/at/all.sock\n    default_backend app\n",
         spec(a, 105, "")
     );
-    let desired = rendered(&proxy, &failing);
+    let desired = render_spec(&proxy, &failing);
     let error = proxy.apply(&desired, revision(6)).await.unwrap_err();
     let message = error.to_string();
-    let is_expected_error = matches!(error, ApplyError::Service(ServiceError::NotTaken { .. }));
+    let is_expected_error = matches!(error, ApplyError::Service(ServiceError::ConfigNotLoaded { .. }));
     assert!(is_expected_error && message.contains("failed reloads"), "{message}");
     assert_eq!(std::fs::read_to_string(&config).unwrap(), before);
-    until("HAProxy serves again", async || who(web(), "x", "/").await == "a").await;
+    wait_until("HAProxy serves again", async || served_by(web(), "x", "/").await == "a").await;
 
     // A reload command that succeeds without effect is detected.
     std::fs::write(dir.join("broken"), "").unwrap();
-    let desired = rendered(&proxy, &spec(a, 106, ""));
+    let desired = render_spec(&proxy, &spec(a, 106, ""));
     let error = proxy.apply(&desired, revision(7)).await.unwrap_err();
-    let is_expected_error = matches!(error, ApplyError::Service(ServiceError::NotTaken { .. }));
+    let is_expected_error = matches!(error, ApplyError::Service(ServiceError::ConfigNotLoaded { .. }));
     assert!(is_expected_error, "{error}");
     assert_eq!(std::fs::read_to_string(&config).unwrap(), before);
     std::fs::remove_file(dir.join("broken")).unwrap();
     assert_eq!(
         proxy.apply(&desired, revision(8)).await.unwrap().change,
-        Change::Reload
+        ApplyMethod::Reload
     );
     proxy.stop(Duration::from_secs(1)).await;
-    assert_eq!(who(web(), "x", "/").await, "a", "the agent does not stop a service's HAProxy");
+    assert_eq!(served_by(web(), "x", "/").await, "a", "the agent does not stop a service's HAProxy");
 }
 
 /// Writes a minimal init script that reloads with `-sf`.
-fn plain(dir: &Path, config: &Path) -> PathBuf {
+fn write_init_script(dir: &Path, config: &Path) -> PathBuf {
     let path = dir.join("init script");
     let (dir, config) = (dir.display(), config.display());
     let text = format!(
@@ -213,24 +213,24 @@ fn plain(dir: &Path, config: &Path) -> PathBuf {
          reload) haproxy -c -q -f '{config}' && exec haproxy -D -f '{config}' -p its.pid -sf $(cat its.pid) ;;\n\
          *) echo \"$1 is unknown\" >&2; exit 3 ;;\nesac\n"
     );
-    script(&path, &text);
+    write_script(&path, &text);
     path
 }
 
-async fn starts_and_reloads(home: &Home, settings: Settings) {
+async fn assert_starts_and_reloads(home: &Home, settings: Settings) {
     let mut proxy = Proxy::open(settings.clone()).await.unwrap();
-    let a = application("a").await.port();
+    let a = spawn_app("a").await.port();
     let first = apply(&mut proxy, &spec(a, 100, ""), 1).await;
-    assert_eq!(first.change, Change::Start);
-    let traffic = Traffic::begin(web(), 6);
+    assert_eq!(first.change, ApplyMethod::Start);
+    let traffic = Traffic::start(web(), 6);
     for sequence in 2..5 {
-        traffic.flows(50).await;
+        traffic.wait_for_responses(50).await;
         let applied = apply(&mut proxy, &spec(a, 100 + sequence, ""), sequence).await;
-        assert_eq!(applied.change, Change::Reload);
+        assert_eq!(applied.change, ApplyMethod::Reload);
     }
-    traffic.flows(50).await;
-    assert_eq!(traffic.end().await, Vec::<String>::new());
-    until_alone(&mut proxy).await;
+    traffic.wait_for_responses(50).await;
+    assert_eq!(traffic.stop().await, Vec::<String>::new());
+    wait_for_old_processes(&mut proxy).await;
     let status = proxy.observe().await;
     drop(proxy);
     let mut proxy = Proxy::open(settings).await.unwrap();
@@ -238,7 +238,7 @@ async fn starts_and_reloads(home: &Home, settings: Settings) {
 
     // A non-local address is rejected before the service is reloaded.
     let before = proxy.applied_revision();
-    let error = refusal(
+    let error = apply_err(
         &mut proxy,
         &spec(a, 107, ", {port: 8085, address: 192.0.2.77}"),
     )
@@ -260,10 +260,10 @@ async fn starts_and_reloads(home: &Home, settings: Settings) {
 fn an_init_script_starts_and_reloads() {
     sandboxed_as_root(async || {
         let home = Home::new();
-        let (dir, config) = service(&home);
-        let script = plain(&dir, &config);
+        let (dir, config) = create_service_dir(&home);
+        let script = write_init_script(&dir, &config);
         let mode = ProcessMode::Sysvinit { script };
-        starts_and_reloads(&home, settings(&home, &config, mode)).await;
+        assert_starts_and_reloads(&home, settings(&home, &config, mode)).await;
     });
 }
 
@@ -272,13 +272,13 @@ fn an_init_script_starts_and_reloads() {
 fn custom_commands_start_and_reload_without_shell() {
     sandboxed_as_root(async || {
         let home = Home::new();
-        let (dir, config) = service(&home);
-        let script = plain(&dir, &config).display().to_string();
+        let (dir, config) = create_service_dir(&home);
+        let script = write_init_script(&dir, &config).display().to_string();
         let mode = ProcessMode::Command {
             reload: vec![script.clone(), "reload".into()],
             start: Some(vec![script.clone(), "start".into()]),
         };
-        starts_and_reloads(&home, settings(&home, &config, mode)).await;
+        assert_starts_and_reloads(&home, settings(&home, &config, mode)).await;
 
         let mode = ProcessMode::Command {
             reload: vec![script, "$(reboot)".into()],
@@ -286,7 +286,7 @@ fn custom_commands_start_and_reload_without_shell() {
         };
         let mut proxy = Proxy::open(settings(&home, &config, mode)).await.unwrap();
         let before = std::fs::read_to_string(&config).unwrap();
-        let error = refusal(&mut proxy, &spec(9, 200, "")).await;
+        let error = apply_err(&mut proxy, &spec(9, 200, "")).await;
         let message = error.to_string();
         assert!(message.contains("$(reboot) is unknown"), "{message}");
         assert_eq!(std::fs::read_to_string(&config).unwrap(), before);
@@ -298,8 +298,8 @@ fn custom_commands_start_and_reload_without_shell() {
 fn foreign_haproxy_is_not_mistaken_for_the_service() {
     sandboxed_as_root(async || {
         let home = Home::new();
-        let (dir, config) = service(&home);
-        let script = plain(&dir, &config);
+        let (dir, config) = create_service_dir(&home);
+        let script = write_init_script(&dir, &config);
         let other = dir.join("other.cfg");
         let text = "defaults\n timeout client 1s\n timeout connect 1s\n timeout server 1s\nfrontend f\n bind :8099\n";
         std::fs::write(&other, text).unwrap();
@@ -310,10 +310,10 @@ fn foreign_haproxy_is_not_mistaken_for_the_service() {
         let mut proxy = Proxy::open(settings).await.unwrap();
         let status = proxy.observe().await;
         assert_eq!((status.health, status.pid), (DataPlaneHealth::Idle, None));
-        let desired = rendered(&proxy, &spec(9, 100, ", {port: 8099}"));
+        let desired = render_spec(&proxy, &spec(9, 100, ", {port: 8099}"));
         let first = proxy.apply(&desired, revision(1)).await.unwrap();
-        assert_eq!(first.change, Change::Start);
-        let omitted = proxy.inspector().left_out().join("\n");
+        assert_eq!(first.change, ApplyMethod::Start);
+        let omitted = proxy.inspector().omitted().join("\n");
         assert!(omitted.contains("port 8099 is taken"), "{omitted}");
         assert!(
             tokio::net::TcpStream::connect("127.0.0.1:8099")

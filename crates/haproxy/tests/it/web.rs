@@ -13,7 +13,7 @@ use tokio::task::JoinSet;
 use tokio::time::MissedTickBehavior;
 
 /// Starts a server on a free port of 127.0.0.1 that responds to every request with `name`.
-pub(crate) async fn application(name: &'static str) -> SocketAddr {
+pub(crate) async fn spawn_app(name: &'static str) -> SocketAddr {
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let address = listener.local_addr().unwrap();
     tokio::spawn(async move {
@@ -25,13 +25,13 @@ pub(crate) async fn application(name: &'static str) -> SocketAddr {
 }
 
 /// Like [`spawn_app`], but waits for `delay` before each response.
-pub(crate) async fn slow_application(name: &'static str, delay: Duration) -> SocketAddr {
+pub(crate) async fn spawn_slow_app(name: &'static str, delay: Duration) -> SocketAddr {
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let address = listener.local_addr().unwrap();
     tokio::spawn(async move {
         while let Ok((mut stream, _)) = listener.accept().await {
             tokio::spawn(async move {
-                let head = request(&mut stream).await;
+                let head = read_request(&mut stream).await;
                 tokio::time::sleep(delay).await;
                 let length = name.len();
                 let response = format!(
@@ -52,7 +52,7 @@ pub(crate) async fn serve(
     name: &str,
 ) -> io::Result<()> {
     loop {
-        if request(&mut stream).await?.is_empty() {
+        if read_request(&mut stream).await?.is_empty() {
             return Ok(());
         }
         let length = name.len();
@@ -62,7 +62,7 @@ pub(crate) async fn serve(
 }
 
 /// Reads a request without a body. The result is empty at EOF.
-async fn request(stream: &mut (impl AsyncRead + Unpin)) -> io::Result<Vec<u8>> {
+async fn read_request(stream: &mut (impl AsyncRead + Unpin)) -> io::Result<Vec<u8>> {
     let mut bytes = Vec::new();
     while !bytes.ends_with(b"\r\n\r\n") {
         if stream.read_buf(&mut bytes).await? == 0 {
@@ -74,24 +74,24 @@ async fn request(stream: &mut (impl AsyncRead + Unpin)) -> io::Result<Vec<u8>> {
 }
 
 #[derive(Debug)]
-pub(crate) struct Answer {
+pub(crate) struct Response {
     pub(crate) status: u16,
     pub(crate) headers: BTreeMap<String, String>,
     pub(crate) body: String,
 }
 
 /// Sends a GET request on a new connection. `extra` contains additional header lines.
-pub(crate) async fn ask(address: SocketAddr, host: &str, path: &str, extra: &str) -> io::Result<Answer> {
+pub(crate) async fn http_get(address: SocketAddr, host: &str, path: &str, extra: &str) -> io::Result<Response> {
     let mut stream = TcpStream::connect(address).await?;
     let request =
         format!("GET {path} HTTP/1.1\r\nHost: {host}\r\nConnection: close\r\n{extra}\r\n");
     stream.write_all(request.as_bytes()).await?;
     let mut text = String::new();
     stream.read_to_string(&mut text).await?;
-    answer(&text).ok_or_else(|| io::ErrorKind::UnexpectedEof.into())
+    parse_response(&text).ok_or_else(|| io::ErrorKind::UnexpectedEof.into())
 }
 
-fn answer(text: &str) -> Option<Answer> {
+fn parse_response(text: &str) -> Option<Response> {
     let (head, body) = text.split_once("\r\n\r\n")?;
     let mut lines = head.lines();
     let status = lines.next().and_then(|line| line.split(' ').nth(1));
@@ -99,7 +99,7 @@ fn answer(text: &str) -> Option<Answer> {
         .filter_map(|line| line.split_once(": "))
         .map(|(name, value)| (name.to_ascii_lowercase(), value.to_owned()))
         .collect();
-    Some(Answer {
+    Some(Response {
         status: status?.parse().ok()?,
         headers,
         body: body.to_owned(),
@@ -107,18 +107,18 @@ fn answer(text: &str) -> Option<Answer> {
 }
 
 /// Runs `curl` with `arguments`, which end with the URL. Use it for TLS and HTTP/2.
-pub(crate) fn curl(arguments: &[&str]) -> Answer {
+pub(crate) fn curl(arguments: &[&str]) -> Response {
     let mut command = std::process::Command::new("curl");
     command.args(["-s", "-k", "-i", "-m", "10"]).args(arguments);
     let output = command.output().unwrap();
     let text = String::from_utf8_lossy(&output.stdout).into_owned();
-    answer(&text).unwrap_or_else(|| panic!("curl {arguments:?}: {output:?}"))
+    parse_response(&text).unwrap_or_else(|| panic!("curl {arguments:?}: {output:?}"))
 }
 
 /// Requests `path` on `host` and returns the body, which is the server's name. Returns the status instead if it is not
 /// 200, or the I/O error.
-pub(crate) async fn who(address: SocketAddr, host: &str, path: &str) -> String {
-    match ask(address, host, path, "").await {
+pub(crate) async fn served_by(address: SocketAddr, host: &str, path: &str) -> String {
+    match http_get(address, host, path, "").await {
         Ok(response) if response.status == 200 => response.body,
         Ok(response) => response.status.to_string(),
         Err(error) => error.to_string(),
@@ -128,27 +128,27 @@ pub(crate) async fn who(address: SocketAddr, host: &str, path: &str) -> String {
 /// Background clients that send requests until they are stopped.
 pub(crate) struct Traffic {
     clients: JoinSet<Vec<String>>,
-    count: Arc<Count>,
+    state: Arc<TrafficState>,
 }
 
 #[derive(Default)]
-struct Count {
-    is_over: AtomicBool,
-    answered: AtomicU64,
+struct TrafficState {
+    is_stopped: AtomicBool,
+    responses: AtomicU64,
 }
 
 impl Traffic {
     /// Starts `clients` clients that each send a request every few milliseconds on a new connection.
-    pub(crate) fn begin(address: SocketAddr, clients: usize) -> Self {
-        Self::of(clients, move |state: Arc<Count>| async move {
+    pub(crate) fn start(address: SocketAddr, clients: usize) -> Self {
+        Self::spawn_clients(clients, move |state: Arc<TrafficState>| async move {
             let mut failures = Vec::new();
             let mut interval = tokio::time::interval(Duration::from_millis(5));
             interval.set_missed_tick_behavior(MissedTickBehavior::Delay);
-            while !state.is_over.load(Ordering::Relaxed) {
+            while !state.is_stopped.load(Ordering::Relaxed) {
                 interval.tick().await;
-                match tokio::time::timeout(Duration::from_secs(5), ask(address, "x", "/", "")).await {
+                match tokio::time::timeout(Duration::from_secs(5), http_get(address, "x", "/", "")).await {
                     Ok(Ok(response)) if response.status == 200 => {
-                        state.answered.fetch_add(1, Ordering::Relaxed);
+                        state.responses.fetch_add(1, Ordering::Relaxed);
                     }
                     other => failures.push(format!("{other:?}")),
                 }
@@ -160,11 +160,11 @@ impl Traffic {
     /// Starts keep-alive clients, which reuse a connection until the server closes it.
     ///
     /// A close between two requests makes the client reconnect. A close during a request counts as a failure.
-    pub(crate) fn begin_kept(address: SocketAddr, clients: usize) -> Self {
-        Self::of(clients, move |state: Arc<Count>| async move {
+    pub(crate) fn start_keep_alive(address: SocketAddr, clients: usize) -> Self {
+        Self::spawn_clients(clients, move |state: Arc<TrafficState>| async move {
             let mut failures = Vec::new();
-            while !state.is_over.load(Ordering::Relaxed) {
-                if let Err(error) = keep_asking(address, &state).await {
+            while !state.is_stopped.load(Ordering::Relaxed) {
+                if let Err(error) = run_keep_alive_connection(address, &state).await {
                     failures.push(error.to_string());
                 }
             }
@@ -172,40 +172,40 @@ impl Traffic {
         })
     }
 
-    fn of<C: Future<Output = Vec<String>> + Send + 'static>(
+    fn spawn_clients<C: Future<Output = Vec<String>> + Send + 'static>(
         clients: usize,
-        client: impl Fn(Arc<Count>) -> C,
+        client: impl Fn(Arc<TrafficState>) -> C,
     ) -> Self {
-        let state = Arc::new(Count::default());
+        let state = Arc::new(TrafficState::default());
         let clients = (0..clients).map(|_| client(Arc::clone(&state)));
         Self {
             clients: clients.collect(),
-            count: state,
+            state,
         }
     }
 
     /// Returns the number of successful responses so far.
-    pub(crate) fn answered(&self) -> u64 {
-        self.count.answered.load(Ordering::Relaxed)
+    pub(crate) fn responses(&self) -> u64 {
+        self.state.responses.load(Ordering::Relaxed)
     }
 
     /// Waits for `more` further successful responses.
-    pub(crate) async fn flows(&self, more: u64) {
-        let goal = self.answered() + more;
-        crate::sandbox::until("enough requests succeed", async || self.answered() >= goal).await;
+    pub(crate) async fn wait_for_responses(&self, more: u64) {
+        let goal = self.responses() + more;
+        crate::harness::wait_until("enough requests succeed", async || self.responses() >= goal).await;
     }
 
     /// Stops the clients and returns their failures.
-    pub(crate) async fn end(self) -> Vec<String> {
-        self.count.is_over.store(true, Ordering::Relaxed);
+    pub(crate) async fn stop(self) -> Vec<String> {
+        self.state.is_stopped.store(true, Ordering::Relaxed);
         self.clients.join_all().await.concat()
     }
 }
 
 /// Sends requests on one connection until the server announces that it closes it.
-async fn keep_asking(address: SocketAddr, state: &Count) -> io::Result<()> {
+async fn run_keep_alive_connection(address: SocketAddr, state: &TrafficState) -> io::Result<()> {
     let mut stream = TcpStream::connect(address).await?;
-    while !state.is_over.load(Ordering::Relaxed) {
+    while !state.is_stopped.load(Ordering::Relaxed) {
         stream
             .write_all(b"GET / HTTP/1.1\r\nHost: x\r\n\r\n")
             .await?;
@@ -220,7 +220,7 @@ async fn keep_asking(address: SocketAddr, state: &Count) -> io::Result<()> {
         if !head.starts_with("http/1.1 200") {
             return Err(io::Error::other(format!("unexpected response: {head:?}")));
         }
-        state.answered.fetch_add(1, Ordering::Relaxed);
+        state.responses.fetch_add(1, Ordering::Relaxed);
         if head.contains("connection: close") {
             return Ok(());
         }

@@ -10,18 +10,18 @@ use hafleet_model::with_causes;
 use tokio::net::TcpStream;
 use tokio::task::JoinSet;
 
-use crate::firewall::{has, rules};
-use crate::sandbox::{Home, apply, rendered, revision, sandboxed_as_root, until_alone};
+use crate::firewall::{are_installed, hafleet_rules};
+use crate::harness::{Home, apply, render_spec, revision, sandboxed_as_root, wait_for_old_processes};
 
 /// The approximate time that the window is open: well above the time to connect, and well below the SYN retransmission
 /// timeout of 1 s.
 const SETTLE: Duration = Duration::from_millis(400);
 
 /// Only connections that start during the window take longer than this.
-const DELAYED: Duration = Duration::from_millis(100);
+const HELD_THRESHOLD: Duration = Duration::from_millis(100);
 
 /// Connections whose SYN was retransmitted take longer than this.
-const SENT_AGAIN: Duration = Duration::from_millis(950);
+const RETRANSMIT_THRESHOLD: Duration = Duration::from_millis(950);
 
 fn spec(seconds: u16) -> String {
     format!(
@@ -31,7 +31,7 @@ fn spec(seconds: u16) -> String {
 }
 
 /// Connects to `address` every few milliseconds until stopped, and returns the duration of each attempt.
-async fn connecting(address: SocketAddr, is_stopped: Arc<AtomicBool>) -> Vec<Duration> {
+async fn connect_repeatedly(address: SocketAddr, is_stopped: Arc<AtomicBool>) -> Vec<Duration> {
     let mut attempts = JoinSet::new();
     let mut interval = tokio::time::interval(Duration::from_millis(10));
     while !is_stopped.load(Ordering::Relaxed) {
@@ -47,7 +47,7 @@ async fn connecting(address: SocketAddr, is_stopped: Arc<AtomicBool>) -> Vec<Dur
 
 /// Reloads while IPv4 and IPv6 clients connect, and returns their connect times. Returns `None` if the kernel lacks
 /// support.
-async fn took(choice: HandoverChoice, firewall: FirewallChoice) -> Option<[Vec<Duration>; 2]> {
+async fn connect_times_during_reload(choice: HandoverChoice, firewall: FirewallChoice) -> Option<[Vec<Duration>; 2]> {
     let home = Home::new();
     let mut settings = home.settings();
     settings.handover = choice;
@@ -58,15 +58,15 @@ async fn took(choice: HandoverChoice, firewall: FirewallChoice) -> Option<[Vec<D
     let is_stopped = Arc::new(AtomicBool::new(false));
     let clients = ["127.0.0.1:8080", "[::1]:8080"].map(|address| {
         let address: SocketAddr = address.parse().unwrap();
-        tokio::spawn(connecting(address, Arc::clone(&is_stopped)))
+        tokio::spawn(connect_repeatedly(address, Arc::clone(&is_stopped)))
     });
-    let desired = rendered(&proxy, &spec(101));
+    let desired = render_spec(&proxy, &spec(101));
     let applied = proxy.apply(&desired, revision(2)).await;
     is_stopped.store(true, Ordering::Relaxed);
     let [ipv4, ipv6] = clients;
     let durations = [ipv4.await.unwrap(), ipv6.await.unwrap()];
-    assert_eq!(rules(), "", "the rules are removed after the reload");
-    until_alone(&mut proxy).await;
+    assert_eq!(hafleet_rules(), "", "the rules are removed after the reload");
+    wait_for_old_processes(&mut proxy).await;
     proxy.stop(Duration::from_secs(2)).await;
     match applied {
         Ok(applied) => {
@@ -84,66 +84,66 @@ async fn took(choice: HandoverChoice, firewall: FirewallChoice) -> Option<[Vec<D
     }
 }
 
-async fn waits(firewall: FirewallChoice, programs: &[&str]) {
-    if !has(programs) {
+async fn assert_syns_held(firewall: FirewallChoice, programs: &[&str]) {
+    if !are_installed(programs) {
         return;
     }
-    let Some(families) = took(HandoverChoice::HoldSyn, firewall).await else {
+    let Some(families) = connect_times_during_reload(HandoverChoice::HoldSyn, firewall).await else {
         return;
     };
     for durations in families {
         let held = durations
             .iter()
-            .filter(|duration| (DELAYED..SENT_AGAIN).contains(*duration));
+            .filter(|duration| (HELD_THRESHOLD..RETRANSMIT_THRESHOLD).contains(*duration));
         assert!(held.count() > 5, "too few SYNs were held: {durations:?}");
     }
 }
 
-async fn comes_again(firewall: FirewallChoice, programs: &[&str]) {
-    if !has(programs) {
+async fn assert_syns_retransmitted(firewall: FirewallChoice, programs: &[&str]) {
+    if !are_installed(programs) {
         return;
     }
-    for durations in took(HandoverChoice::DropSyn, firewall).await.unwrap() {
-        let retransmitted = durations.iter().filter(|duration| **duration >= SENT_AGAIN);
+    for durations in connect_times_during_reload(HandoverChoice::DropSyn, firewall).await.unwrap() {
+        let retransmitted = durations.iter().filter(|duration| **duration >= RETRANSMIT_THRESHOLD);
         assert!(retransmitted.count() > 5, "too few SYNs were dropped: {durations:?}");
     }
 }
 
-const LEGACY: [&str; 2] = ["iptables-legacy", "ip6tables-legacy"];
-const OVER_NFT: [&str; 2] = ["iptables-nft", "ip6tables-nft"];
+const IPTABLES_LEGACY: [&str; 2] = ["iptables-legacy", "ip6tables-legacy"];
+const IPTABLES_NFT: [&str; 2] = ["iptables-nft", "ip6tables-nft"];
 
 #[test]
 #[ignore = "needs root"]
 fn syns_are_held_with_iptables_legacy() {
-    sandboxed_as_root(async || waits(FirewallChoice::IptablesLegacy, &LEGACY).await);
+    sandboxed_as_root(async || assert_syns_held(FirewallChoice::IptablesLegacy, &IPTABLES_LEGACY).await);
 }
 
 #[test]
 #[ignore = "needs root"]
 fn syns_are_held_with_iptables_nft() {
-    sandboxed_as_root(async || waits(FirewallChoice::IptablesNft, &OVER_NFT).await);
+    sandboxed_as_root(async || assert_syns_held(FirewallChoice::IptablesNft, &IPTABLES_NFT).await);
 }
 
 #[test]
 #[ignore = "needs root"]
 fn syns_are_held_with_nft() {
-    sandboxed_as_root(async || waits(FirewallChoice::Nft, &["nft"]).await);
+    sandboxed_as_root(async || assert_syns_held(FirewallChoice::Nft, &["nft"]).await);
 }
 
 #[test]
 #[ignore = "needs root"]
 fn syns_are_retransmitted_with_iptables_legacy() {
-    sandboxed_as_root(async || comes_again(FirewallChoice::IptablesLegacy, &LEGACY).await);
+    sandboxed_as_root(async || assert_syns_retransmitted(FirewallChoice::IptablesLegacy, &IPTABLES_LEGACY).await);
 }
 
 #[test]
 #[ignore = "needs root"]
 fn syns_are_retransmitted_with_iptables_nft() {
-    sandboxed_as_root(async || comes_again(FirewallChoice::IptablesNft, &OVER_NFT).await);
+    sandboxed_as_root(async || assert_syns_retransmitted(FirewallChoice::IptablesNft, &IPTABLES_NFT).await);
 }
 
 #[test]
 #[ignore = "needs root"]
 fn syns_are_retransmitted_with_nft() {
-    sandboxed_as_root(async || comes_again(FirewallChoice::Nft, &["nft"]).await);
+    sandboxed_as_root(async || assert_syns_retransmitted(FirewallChoice::Nft, &["nft"]).await);
 }

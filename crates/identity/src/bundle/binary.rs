@@ -7,18 +7,18 @@ use crate::certificate::to_pem;
 
 /// A failure to convert a binary certificate file.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-pub enum BinaryError {
+pub enum BinaryFormatError {
     #[error("the file is password-protected; write the password to a file and pass it with --password-file")]
     NoPassword,
     #[error("cannot decrypt the file: the password is wrong or the file is corrupt")]
-    Locked,
+    DecryptionFailed,
     #[error("the file is not PEM, PKCS #12 or a DER certificate; export it as PEM")]
-    Unknown,
+    UnknownFormat,
 }
 
 /// The format of an ASN.1 file, detected from its first element.
 #[derive(Debug, PartialEq, Eq)]
-enum Kind {
+enum Format {
     /// A PFX structure starts with its version, 3 (RFC 7292, section 4).
     Pkcs12,
     /// A certificate starts with a sequence (RFC 5280, section 4.1).
@@ -31,20 +31,20 @@ enum Kind {
 ///
 /// # Errors
 /// Fails if a binary file cannot be decoded or decrypted. The error never contains key material.
-pub fn pem_of(bytes: Vec<u8>, password: Option<&str>) -> Result<String, BinaryError> {
-    match kind(&bytes) {
-        Some(Kind::Pkcs12) => pkcs12(&bytes, password),
-        Some(Kind::Certificate) => Ok(to_pem("CERTIFICATE", &bytes)),
-        Some(Kind::Key) => Ok(to_pem(key_label(&bytes), &bytes)),
-        None => String::from_utf8(bytes).map_err(|_| BinaryError::Unknown),
+pub fn convert_to_pem(bytes: Vec<u8>, password: Option<&str>) -> Result<String, BinaryFormatError> {
+    match detect_format(&bytes) {
+        Some(Format::Pkcs12) => pkcs12_to_pem(&bytes, password),
+        Some(Format::Certificate) => Ok(to_pem("CERTIFICATE", &bytes)),
+        Some(Format::Key) => Ok(to_pem(key_label(&bytes), &bytes)),
+        None => String::from_utf8(bytes).map_err(|_| BinaryFormatError::UnknownFormat),
     }
 }
 
-fn pkcs12(bytes: &[u8], password: Option<&str>) -> Result<String, BinaryError> {
+fn pkcs12_to_pem(bytes: &[u8], password: Option<&str>) -> Result<String, BinaryFormatError> {
     let archive = Pkcs12Archive::from_pkcs12(bytes, password.unwrap_or_default());
     let archive = archive.map_err(|_| match password {
-        None => BinaryError::NoPassword,
-        Some(_) => BinaryError::Locked,
+        None => BinaryFormatError::NoPassword,
+        Some(_) => BinaryFormatError::DecryptionFailed,
     })?;
     let certificates = archive.certs.iter();
     let certificates = certificates.map(|bag| to_pem("CERTIFICATE", bag.cert.as_der()));
@@ -55,17 +55,17 @@ fn pkcs12(bytes: &[u8], password: Option<&str>) -> Result<String, BinaryError> {
     Ok(certificates.chain(keys).collect())
 }
 
-fn kind(bytes: &[u8]) -> Option<Kind> {
-    match content(bytes)? {
-        [0x02, 0x01, 0x03, ..] => Some(Kind::Pkcs12),
-        [0x02, 0x01, 0x00 | 0x01, ..] => Some(Kind::Key),
-        [0x30, ..] => Some(Kind::Certificate),
+fn detect_format(bytes: &[u8]) -> Option<Format> {
+    match sequence_content(bytes)? {
+        [0x02, 0x01, 0x03, ..] => Some(Format::Pkcs12),
+        [0x02, 0x01, 0x00 | 0x01, ..] => Some(Format::Key),
+        [0x30, ..] => Some(Format::Certificate),
         _ => None,
     }
 }
 
 /// Returns the content of the outer sequence (X.690, sections 8.1.2 and 8.1.3). PKCS #12 may use an indefinite length.
-fn content(bytes: &[u8]) -> Option<&[u8]> {
+fn sequence_content(bytes: &[u8]) -> Option<&[u8]> {
     let [0x30, length, rest @ ..] = bytes else {
         return None;
     };
@@ -78,7 +78,7 @@ fn content(bytes: &[u8]) -> Option<&[u8]> {
 /// Returns the PEM label of a DER key. The version is followed by the algorithm in PKCS #8, an integer in PKCS #1, and
 /// the key itself in SEC1.
 fn key_label(bytes: &[u8]) -> &'static str {
-    match content(bytes).and_then(|content| content.get(3)) {
+    match sequence_content(bytes).and_then(|content| content.get(3)) {
         Some(0x30) => "PRIVATE KEY",
         Some(0x02) => "RSA PRIVATE KEY",
         _ => "EC PRIVATE KEY",

@@ -6,7 +6,7 @@ use rcgen::{BasicConstraints, CertificateParams, DnType, IsCa, Issuer, KeyPair};
 use super::*;
 
 /// A PEM certificate and key that can also sign other certificates.
-struct Made {
+struct TestCertificate {
     certificate: String,
     key: String,
     issuer: Issuer<'static, KeyPair>,
@@ -26,7 +26,7 @@ fn params(name: &str, days: (i64, i64)) -> CertificateParams {
     params
 }
 
-fn make(name: &str, days: (i64, i64), signer: Option<&Made>) -> Made {
+fn generate(name: &str, days: (i64, i64), signer: Option<&TestCertificate>) -> TestCertificate {
     let mut params = params(name, days);
     params.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
     let key = KeyPair::generate().unwrap();
@@ -34,7 +34,7 @@ fn make(name: &str, days: (i64, i64), signer: Option<&Made>) -> Made {
         Some(signer) => params.signed_by(&key, &signer.issuer).unwrap(),
         None => params.self_signed(&key).unwrap(),
     };
-    Made {
+    TestCertificate {
         certificate: certificate.pem(),
         key: key.serialize_pem(),
         issuer: Issuer::new(params, key),
@@ -42,14 +42,14 @@ fn make(name: &str, days: (i64, i64), signer: Option<&Made>) -> Made {
 }
 
 /// Returns a leaf, an intermediate CA and a root CA, in that order.
-fn three() -> [Made; 3] {
-    let root = make("root", (-1, 90), None);
-    let middle = make("middle", (-1, 90), Some(&root));
-    let leaf = make("www", (-1, 90), Some(&middle));
+fn full_chain() -> [TestCertificate; 3] {
+    let root = generate("root", (-1, 90), None);
+    let middle = generate("middle", (-1, 90), Some(&root));
+    let leaf = generate("www", (-1, 90), Some(&middle));
     [leaf, middle, root]
 }
 
-fn refusal(texts: &[&str]) -> BundleError {
+fn read_error(texts: &[&str]) -> BundleError {
     Bundle::read(texts.iter().copied()).unwrap_err()
 }
 
@@ -60,7 +60,7 @@ proptest! {
         order in Just(vec![0, 1, 2, 3]).prop_shuffle(),
         is_one_file in any::<bool>(),
     ) {
-        let generated = three();
+        let generated = full_chain();
         let parts = [&generated[0].key, &generated[0].certificate, &generated[1].certificate, &generated[2].certificate];
         let texts: Vec<_> = order.iter().map(|index| parts[*index].as_str()).collect();
         let bundle = if is_one_file {
@@ -86,7 +86,7 @@ proptest! {
 
 #[test]
 fn leaf_has_names_fingerprints_and_key_type() {
-    let generated = make("www", (-1, 90), None);
+    let generated = generate("www", (-1, 90), None);
     let bundle = Bundle::read([generated.certificate.as_str(), &generated.key]).unwrap();
     let leaf = bundle.leaf();
     assert_eq!(leaf.names, ["www.example.com"]);
@@ -97,31 +97,31 @@ fn leaf_has_names_fingerprints_and_key_type() {
 
 #[test]
 fn mismatched_parts_are_rejected() {
-    let [leaf, middle, root] = three();
+    let [leaf, middle, root] = full_chain();
     let (www, key) = (leaf.certificate.as_str(), leaf.key.as_str());
-    let other = make("other", (-1, 90), None);
-    let wrong_key = refusal(&[www, &other.key]);
+    let other = generate("other", (-1, 90), None);
+    let wrong_key = read_error(&[www, &other.key]);
     assert_eq!(
         wrong_key,
         BundleError::WrongKey {
             subjects: "CN=www".into()
         }
     );
-    let unrelated = BundleError::Strangers {
+    let unrelated = BundleError::Unrelated {
         subjects: "CN=other".into(),
     };
-    assert_eq!(refusal(&[www, key, &other.certificate]), unrelated);
+    assert_eq!(read_error(&[www, key, &other.certificate]), unrelated);
     // The intermediate CA is missing.
-    let gap = BundleError::Strangers {
+    let gap = BundleError::Unrelated {
         subjects: "CN=root".into(),
     };
-    assert_eq!(refusal(&[www, key, &root.certificate]), gap);
-    assert_eq!(refusal(&[www]), BundleError::NoKey);
-    assert_eq!(refusal(&[key]), BundleError::NoCertificate);
-    assert_eq!(refusal(&[]), BundleError::NoCertificate);
+    assert_eq!(read_error(&[www, key, &root.certificate]), gap);
+    assert_eq!(read_error(&[www]), BundleError::NoKey);
+    assert_eq!(read_error(&[key]), BundleError::NoCertificate);
+    assert_eq!(read_error(&[]), BundleError::NoCertificate);
     assert_eq!(
-        refusal(&[www, key, &other.key]),
-        BundleError::ManyKeys { count: 2 }
+        read_error(&[www, key, &other.key]),
+        BundleError::MultipleKeys { count: 2 }
     );
     // Duplicate files are accepted.
     assert!(Bundle::read([www, key, www, key, &middle.certificate]).is_ok());
@@ -129,31 +129,31 @@ fn mismatched_parts_are_rejected() {
 
 #[test]
 fn ca_with_same_name_but_other_key_is_unrelated() {
-    let old = make("root", (-1, 90), None);
-    let new = make("root", (-1, 90), None);
-    let leaf = make("www", (-1, 90), Some(&new));
+    let old = generate("root", (-1, 90), None);
+    let new = generate("root", (-1, 90), None);
+    let leaf = generate("www", (-1, 90), Some(&new));
     let texts = [leaf.certificate.as_str(), &leaf.key, &old.certificate];
-    assert!(matches!(refusal(&texts), BundleError::Strangers { .. }));
+    assert!(matches!(read_error(&texts), BundleError::Unrelated { .. }));
 }
 
 #[test]
 fn truncated_encrypted_and_unexpected_sections_are_reported() {
-    let generated = make("www", (-1, 90), None);
+    let generated = generate("www", (-1, 90), None);
     let (www, key) = (generated.certificate.as_str(), generated.key.as_str());
     let half = &key[..key.len() / 2];
-    assert_eq!(refusal(&[www, half]), BundleError::CutShort);
+    assert_eq!(read_error(&[www, half]), BundleError::Truncated);
     let corrupt = key.replacen("MI", "%%", 1);
     assert!(matches!(
-        refusal(&[www, &corrupt]),
+        read_error(&[www, &corrupt]),
         BundleError::Malformed { .. }
     ));
     let encrypted = key.replace("PRIVATE", "ENCRYPTED PRIVATE");
-    assert_eq!(refusal(&[www, &encrypted]), BundleError::EncryptedKey);
+    assert_eq!(read_error(&[www, &encrypted]), BundleError::EncryptedKey);
     let legacy_encrypted = "-----BEGIN RSA PRIVATE KEY-----\nProc-Type: 4,ENCRYPTED\nDEK-Info: AES-256-CBC,00\n\nMIIB\n-----END RSA PRIVATE KEY-----\n";
-    assert_eq!(refusal(&[www, legacy_encrypted]), BundleError::EncryptedKey);
+    assert_eq!(read_error(&[www, legacy_encrypted]), BundleError::EncryptedKey);
     let request = www.replace("CERTIFICATE", "CERTIFICATE REQUEST");
     assert!(
-        refusal(&[&request])
+        read_error(&[&request])
             .to_string()
             .contains("CERTIFICATE REQUEST")
     );
@@ -161,30 +161,30 @@ fn truncated_encrypted_and_unexpected_sections_are_reported() {
 
 #[test]
 fn expired_leaf_is_an_error_and_expired_chain_a_warning() {
-    let read = |signer: &Made, leaf: &Made| {
+    let read = |signer: &TestCertificate, leaf: &TestCertificate| {
         Bundle::read([leaf.certificate.as_str(), &leaf.key, &signer.certificate]).unwrap()
     };
-    let root = make("root", (-9, -1), None);
-    let bundle = read(&root, &make("www", (-1, 90), Some(&root)));
-    assert_eq!(bundle.check_time(Timestamp::now()), Ok(()));
+    let root = generate("root", (-9, -1), None);
+    let bundle = read(&root, &generate("www", (-1, 90), Some(&root)));
+    assert_eq!(bundle.check_validity(Timestamp::now()), Ok(()));
     let warnings = bundle.warnings(Timestamp::now());
     assert!(
         warnings.len() == 1 && warnings[0].starts_with("chain certificate CN=root expired"),
         "{warnings:?}"
     );
-    let root = make("root", (-1, 90), None);
+    let root = generate("root", (-1, 90), None);
     for (days, expected) in [((1, 90), "not valid before"), ((-9, -1), "expired")] {
-        let bundle = read(&root, &make("www", days, Some(&root)));
-        let error = bundle.check_time(Timestamp::now()).unwrap_err();
+        let bundle = read(&root, &generate("www", days, Some(&root)));
+        let error = bundle.check_validity(Timestamp::now()).unwrap_err();
         assert!(error.to_string().contains(expected), "{error}");
     }
 }
 
 #[test]
 fn cross_signed_ca_appears_in_the_chain_once() {
-    let old = make("old root", (-1, 90), None);
-    let root = make("root", (-1, 90), None);
-    let leaf = make("www", (-1, 90), Some(&root));
+    let old = generate("old root", (-1, 90), None);
+    let root = generate("root", (-1, 90), None);
+    let leaf = generate("www", (-1, 90), Some(&root));
     // The same CA, cross-signed by the older root with a shorter lifetime.
     let mut cross_signed = params("root", (-1, 9));
     cross_signed.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
@@ -197,7 +197,7 @@ fn cross_signed_ca_appears_in_the_chain_once() {
         bundle.pem().expose(),
         expected.map(String::as_str).concat().replace('\r', "")
     );
-    let omitted = bundle.left_out();
+    let omitted = bundle.omission_notes();
     assert!(
         omitted.len() == 1 && omitted[0].contains("CN=root issued by CN=old root"),
         "{omitted:?}"
@@ -205,14 +205,14 @@ fn cross_signed_ca_appears_in_the_chain_once() {
     assert!(
         Bundle::read([bundle.pem().expose()])
             .unwrap()
-            .left_out()
+            .omission_notes()
             .is_empty()
     );
 }
 
 #[test]
 fn dh_parameters_are_kept_and_byte_order_mark_is_dropped() {
-    let generated = make("www", (-1, 90), None);
+    let generated = generate("www", (-1, 90), None);
     let parameters = "-----BEGIN DH PARAMETERS-----\nMIIBCAKCAQEA\n-----END DH PARAMETERS-----\n";
     let with_bom = format!("\u{feff}{}", generated.certificate);
     let bundle = Bundle::read([with_bom.as_str(), parameters, &generated.key]).unwrap();
@@ -225,7 +225,7 @@ fn dh_parameters_are_kept_and_byte_order_mark_is_dropped() {
 
 #[test]
 fn missing_chain_is_a_warning() {
-    let [leaf, ..] = three();
+    let [leaf, ..] = full_chain();
     let bundle = Bundle::read([leaf.certificate.as_str(), &leaf.key]).unwrap();
     assert!(
         bundle.warnings(Timestamp::now())[0].contains("CN=middle"),
@@ -236,7 +236,7 @@ fn missing_chain_is_a_warning() {
 
 #[test]
 fn debug_output_omits_the_key() {
-    let generated = make("www", (-1, 90), None);
+    let generated = generate("www", (-1, 90), None);
     let bundle = Bundle::read([generated.certificate.as_str(), &generated.key]).unwrap();
     let secret = generated.key.lines().nth(1).unwrap();
     assert!(bundle.pem().expose().contains(secret));
@@ -246,7 +246,7 @@ fn debug_output_omits_the_key() {
 #[test]
 fn pkcs12_and_der_files_are_converted() {
     let dir = tempfile::tempdir().unwrap();
-    let [leaf, middle, _] = three();
+    let [leaf, middle, _] = full_chain();
     let path = |name: &str| dir.path().join(name).display().to_string();
     std::fs::write(path("key.pem"), &leaf.key).unwrap();
     std::fs::write(path("leaf.pem"), &leaf.certificate).unwrap();
@@ -295,20 +295,20 @@ fn pkcs12_and_der_files_are_converted() {
         (pfx("secret", &legacy_ciphers), Some("secret")),
         (pfx("", &[]), None),
     ] {
-        let pem = pem_of(bytes, password).unwrap();
+        let pem = convert_to_pem(bytes, password).unwrap();
         assert_eq!(Bundle::read([pem.as_str()]).unwrap(), expected);
     }
     assert_eq!(
-        pem_of(pfx("secret", &[]), None),
-        Err(BinaryError::NoPassword)
+        convert_to_pem(pfx("secret", &[]), None),
+        Err(BinaryFormatError::NoPassword)
     );
     assert_eq!(
-        pem_of(pfx("secret", &[]), Some("other")),
-        Err(BinaryError::Locked)
+        convert_to_pem(pfx("secret", &[]), Some("other")),
+        Err(BinaryFormatError::DecryptionFailed)
     );
 
     let der =
-        |args: &[&str]| pem_of(openssl(&[args, &["-outform", "DER"]].concat()), None).unwrap();
+        |args: &[&str]| convert_to_pem(openssl(&[args, &["-outform", "DER"]].concat()), None).unwrap();
     let parts = [
         der(&["x509", "-in", &certificate]),
         der(&["x509", "-in", &chain]),
@@ -327,7 +327,7 @@ proptest! {
     #[test]
     fn arbitrary_bytes_never_panic(head in prop::sample::select(vec![vec![], vec![0x30, 0x82, 0, 9, 2, 1, 3], vec![0x30, 0x80, 2, 1, 3], vec![0x30, 0x20, 2, 1, 0]]), rest in any::<Vec<u8>>()) {
         let bytes = [head, rest].concat();
-        if let Ok(text) = pem_of(bytes, Some("x")) {
+        if let Ok(text) = convert_to_pem(bytes, Some("x")) {
             let _ = Bundle::read([text.as_str()]);
         }
     }

@@ -1,15 +1,15 @@
 //! Ordering of a certificate chain: the leaf first, then each issuer.
 
 use super::BundleError;
-use super::facts::{self, Links};
+use super::details::{self, ChainLinks};
 use super::sections::Certificate;
 
 /// Certificates in the order that TLS clients expect (RFC 8446, section 4.4.2).
-pub(super) struct Ordered<'c> {
+pub(super) struct OrderedChain<'c> {
     pub(super) leaf: &'c Certificate,
     pub(super) chain: Vec<&'c Certificate>,
     /// Alternative (cross-signed) certificates of CAs in the chain, and their issuers.
-    pub(super) twins: Vec<&'c Certificate>,
+    pub(super) redundant: Vec<&'c Certificate>,
 }
 
 /// Builds the chain from the leaf that has `public_key`, and fails if a certificate is unrelated to it. If a CA appears
@@ -17,10 +17,10 @@ pub(super) struct Ordered<'c> {
 pub(super) fn order<'c>(
     certificates: &'c [Certificate],
     public_key: &[u8],
-) -> Result<Ordered<'c>, BundleError> {
+) -> Result<OrderedChain<'c>, BundleError> {
     let mut remaining = Vec::new();
     for certificate in certificates {
-        remaining.push((certificate, facts::links(&certificate.der)?));
+        remaining.push((certificate, details::parse_links(&certificate.der)?));
     }
     let leaves: Vec<_> = (0..remaining.len())
         .filter(|index| remaining[*index].1.public_key == public_key)
@@ -31,7 +31,7 @@ pub(super) fn order<'c>(
             return Err(BundleError::WrongKey { subjects });
         }
         [index] => *index,
-        many => return Err(BundleError::ManyLeaves { count: many.len() }),
+        many => return Err(BundleError::MultipleLeaves { count: many.len() }),
     };
     let (leaf, mut links) = remaining.remove(index);
     let mut chain = Vec::new();
@@ -39,7 +39,7 @@ pub(super) fn order<'c>(
     loop {
         let signers = (0..remaining.len()).filter(|index| {
             let signer = &remaining[*index].1;
-            is_signer(signer, &links) && !signer.is_same_authority(&links)
+            is_signer(signer, &links) && !signer.is_same_ca(&links)
         });
         let Some(index) = signers.max_by_key(|index| (remaining[*index].1.not_after, usize::MAX - index)) else {
             break;
@@ -52,22 +52,22 @@ pub(super) fn order<'c>(
     let mut redundant = Vec::new();
     while let Some(index) = remaining.iter().position(|(_, other)| {
         let mut chain_cas = cas.iter();
-        chain_cas.any(|ca| other.is_same_authority(ca) || is_signer(other, ca))
+        chain_cas.any(|ca| other.is_same_ca(ca) || is_signer(other, ca))
     }) {
         let (duplicate, duplicate_links) = remaining.remove(index);
         redundant.push(duplicate);
         cas.push(duplicate_links);
     }
     if remaining.is_empty() {
-        return Ok(Ordered { leaf, chain, twins: redundant });
+        return Ok(OrderedChain { leaf, chain, redundant });
     }
     let subjects = subjects(&remaining)?;
-    Err(BundleError::Strangers { subjects })
+    Err(BundleError::Unrelated { subjects })
 }
 
 /// Returns whether `signer` issued the certificate of `links`, without verifying the signature. Names alone cannot
 /// distinguish a CA's old and new keys, so the key identifiers must also match if both are present.
-fn is_signer(signer: &Links, links: &Links) -> bool {
+fn is_signer(signer: &ChainLinks, links: &ChainLinks) -> bool {
     let name_matches = signer.subject == links.issuer;
     let key_matches = match (&signer.key_id, &links.issuer_key_id) {
         (Some(id), Some(expected)) => id == expected,
@@ -76,9 +76,9 @@ fn is_signer(signer: &Links, links: &Links) -> bool {
     name_matches && key_matches
 }
 
-fn subjects(certificates: &[(&Certificate, Links)]) -> Result<String, BundleError> {
-    let subject = |(certificate, _): &(&Certificate, Links)| {
-        facts::facts(&certificate.der).map(|details| details.subject)
+fn subjects(certificates: &[(&Certificate, ChainLinks)]) -> Result<String, BundleError> {
+    let subject = |(certificate, _): &(&Certificate, ChainLinks)| {
+        details::parse_details(&certificate.der).map(|details| details.subject)
     };
     let subjects: Vec<_> = certificates.iter().map(subject).collect::<Result<_, _>>()?;
     Ok(subjects.join("; "))

@@ -7,9 +7,9 @@
 
 mod binary;
 mod chain;
-mod facts;
+mod details;
 mod sections;
-mod stand_in;
+mod placeholder;
 
 use std::sync::Arc;
 
@@ -18,11 +18,11 @@ use jiff::Timestamp;
 use rustls::crypto::aws_lc_rs;
 use rustls::sign::SigningKey;
 
-use chain::Ordered;
+use chain::OrderedChain;
 use sections::Key;
 
-pub use binary::{BinaryError, pem_of};
-pub use facts::TrafficCertificate;
+pub use binary::{BinaryFormatError, convert_to_pem};
+pub use details::BundleCertificate;
 
 /// The reason why files do not form a valid bundle. Messages never contain key material.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
@@ -30,7 +30,7 @@ pub use facts::TrafficCertificate;
 pub enum BundleError {
     /// A BEGIN line without a matching END line, or the reverse.
     #[error("a PEM section is truncated; copy the complete files again")]
-    CutShort,
+    Truncated,
     #[error("cannot decode the PEM section {label}; copy the complete file again")]
     Malformed { label: String },
     #[error(
@@ -49,22 +49,22 @@ pub enum BundleError {
     )]
     NoKey,
     #[error("found {count} private keys; provide only the one that matches the certificate")]
-    ManyKeys { count: usize },
+    MultipleKeys { count: usize },
     #[error(
         "unsupported private key; use RSA with at least 2048 bits, ECDSA on P-256, P-384 or P-521, or Ed25519"
     )]
-    UnusableKey,
+    UnsupportedKey,
     #[error(
         "the private key matches none of the certificates ({subjects}); provide the certificate's own key"
     )]
     WrongKey { subjects: String },
     #[error("the private key matches {count} certificates; provide only one, such as the newest")]
-    ManyLeaves { count: usize },
+    MultipleLeaves { count: usize },
     #[error(
         "these certificates are not part of the chain: {subjects}. Remove them, or add the missing \
          intermediate certificates"
     )]
-    Strangers { subjects: String },
+    Unrelated { subjects: String },
     #[error("not an X.509 certificate: {reason}")]
     NotX509 { reason: String },
     #[error("{subject} expired at {not_after}; obtain a new certificate")]
@@ -82,10 +82,10 @@ pub enum BundleError {
 /// A certificate with its ordered chain and matching private key.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Bundle {
-    leaf: TrafficCertificate,
-    chain: Vec<TrafficCertificate>,
+    leaf: BundleCertificate,
+    chain: Vec<BundleCertificate>,
     /// Supplied certificates that the chain does not need, such as cross-signed duplicates of its CAs.
-    twins: Vec<TrafficCertificate>,
+    redundant: Vec<BundleCertificate>,
     pem: Confidential,
 }
 
@@ -102,11 +102,11 @@ impl Bundle {
         let key = match sections.keys.as_slice() {
             [] => return Err(BundleError::NoKey),
             [key] => key,
-            keys => return Err(BundleError::ManyKeys { count: keys.len() }),
+            keys => return Err(BundleError::MultipleKeys { count: keys.len() }),
         };
         let public_key = public_key(key)?;
         let ordered = chain::order(&sections.certificates, &public_key)?;
-        let Ordered { leaf, chain, twins: redundant } = ordered;
+        let OrderedChain { leaf, chain, redundant } = ordered;
         let mut pem = leaf.pem.clone();
         chain.iter().for_each(|signer| pem.push_str(&signer.pem));
         pem.push_str(&key.pem);
@@ -116,13 +116,13 @@ impl Bundle {
             .for_each(|text| pem.push_str(text));
         let parse_all = |certificates: Vec<&sections::Certificate>| {
             let certificates = certificates.into_iter();
-            let parsed = certificates.map(|certificate| facts::facts(&certificate.der));
+            let parsed = certificates.map(|certificate| details::parse_details(&certificate.der));
             parsed.collect::<Result<Vec<_>, _>>()
         };
         Ok(Self {
-            leaf: facts::facts(&leaf.der)?,
+            leaf: details::parse_details(&leaf.der)?,
             chain: parse_all(chain)?,
-            twins: parse_all(redundant)?,
+            redundant: parse_all(redundant)?,
             pem: Confidential::new(pem),
         })
     }
@@ -132,7 +132,7 @@ impl Bundle {
     ///
     /// # Errors
     /// Fails if the leaf has expired or is not valid yet.
-    pub fn check_time(&self, now: Timestamp) -> Result<(), BundleError> {
+    pub fn check_validity(&self, now: Timestamp) -> Result<(), BundleError> {
         let certificate = &self.leaf;
         let subject = certificate.subject.clone();
         if certificate.not_after <= now {
@@ -150,8 +150,8 @@ impl Bundle {
     }
 
     /// Returns a message for each supplied certificate that was omitted from the chain.
-    pub fn left_out(&self) -> Vec<String> {
-        let redundant = self.twins.iter();
+    pub fn omission_notes(&self) -> Vec<String> {
+        let redundant = self.redundant.iter();
         let messages = redundant.map(|certificate| {
             let (subject, issuer) = (&certificate.subject, &certificate.issuer);
             format!("omitted the certificate for {subject} issued by {issuer}: the chain is complete without it")
@@ -181,12 +181,12 @@ impl Bundle {
         warnings
     }
 
-    pub fn leaf(&self) -> &TrafficCertificate {
+    pub fn leaf(&self) -> &BundleCertificate {
         &self.leaf
     }
 
     /// Returns the CA certificates, starting with the leaf's issuer.
-    pub fn chain(&self) -> &[TrafficCertificate] {
+    pub fn chain(&self) -> &[BundleCertificate] {
         &self.chain
     }
 
@@ -202,8 +202,8 @@ fn public_key(key: &Key) -> Result<Vec<u8>, BundleError> {
     let signer: Arc<dyn SigningKey> = provider
         .key_provider
         .load_private_key(key.der.clone_key())
-        .map_err(|_| BundleError::UnusableKey)?;
-    let public_key = signer.public_key().ok_or(BundleError::UnusableKey)?;
+        .map_err(|_| BundleError::UnsupportedKey)?;
+    let public_key = signer.public_key().ok_or(BundleError::UnsupportedKey)?;
     Ok(public_key.as_ref().to_vec())
 }
 

@@ -5,7 +5,7 @@ use rustls::pki_types::{CertificateDer, PrivateKeyDer};
 
 use super::BundleError;
 
-const LINE: usize = 64;
+const LINE_WIDTH: usize = 64;
 
 /// The sections of PEM texts, grouped by type and in input order.
 pub(super) struct Sections {
@@ -36,10 +36,10 @@ struct Section {
 impl Section {
     /// Encodes the section with `label` and 64 characters per line (RFC 7468, section 2). OpenSSL rejects much longer
     /// lines, and an empty line would terminate a payload on HAProxy's runtime socket.
-    fn pem(&self, label: &str) -> String {
+    fn to_pem(&self, label: &str) -> String {
         let body: Vec<_> = self.lines.concat().chars().collect();
         let mut pem = format!("-----BEGIN {label}-----\n");
-        for line in body.chunks(LINE) {
+        for line in body.chunks(LINE_WIDTH) {
             pem.extend(line);
             pem.push('\n');
         }
@@ -62,12 +62,12 @@ pub(super) fn read<'t>(texts: impl Iterator<Item = &'t str>) -> Result<Sections,
         parameters: Vec::new(),
     };
     for section in split(texts)? {
-        take(&mut sections, &section)?;
+        add_section(&mut sections, &section)?;
     }
     Ok(sections)
 }
 
-fn take(sections: &mut Sections, section: &Section) -> Result<(), BundleError> {
+fn add_section(sections: &mut Sections, section: &Section) -> Result<(), BundleError> {
     if section.is_encrypted() {
         return Err(BundleError::EncryptedKey);
     }
@@ -76,14 +76,14 @@ fn take(sections: &mut Sections, section: &Section) -> Result<(), BundleError> {
     };
     match section.label.as_str() {
         "CERTIFICATE" | "X509 CERTIFICATE" => {
-            let pem = section.pem("CERTIFICATE");
+            let pem = section.to_pem("CERTIFICATE");
             let der = CertificateDer::from_pem_slice(pem.as_bytes()).map_err(|_| malformed())?;
             if sections.certificates.iter().all(|other| other.der != der) {
                 sections.certificates.push(Certificate { pem, der });
             }
         }
         "PRIVATE KEY" | "RSA PRIVATE KEY" | "EC PRIVATE KEY" => {
-            let pem = section.pem(&section.label);
+            let pem = section.to_pem(&section.label);
             let der = PrivateKeyDer::from_pem_slice(pem.as_bytes()).map_err(|_| malformed())?;
             let is_new = sections
                 .keys
@@ -93,7 +93,7 @@ fn take(sections: &mut Sections, section: &Section) -> Result<(), BundleError> {
                 sections.keys.push(Key { pem, der });
             }
         }
-        "DH PARAMETERS" => sections.parameters.push(section.pem(&section.label)),
+        "DH PARAMETERS" => sections.parameters.push(section.to_pem(&section.label)),
         // The key itself also names its curve (RFC 5915, section 3).
         "EC PARAMETERS" => {}
         _ => {
@@ -112,8 +112,8 @@ fn split<'t>(texts: impl Iterator<Item = &'t str>) -> Result<Vec<Section>, Bundl
         // Some editors prepend a byte order mark.
         let text = text.trim_start_matches('\u{feff}');
         for line in text.lines().map(str::trim) {
-            let begin_label = label(line, "-----BEGIN ");
-            let end_label = label(line, "-----END ");
+            let begin_label = parse_label(line, "-----BEGIN ");
+            let end_label = parse_label(line, "-----END ");
             match (&mut open, begin_label, end_label) {
                 (None, Some(label), _) => {
                     open = Some(Section {
@@ -128,16 +128,16 @@ fn split<'t>(texts: impl Iterator<Item = &'t str>) -> Result<Vec<Section>, Bundl
                     section.lines.push(line.to_owned());
                 }
                 (Some(_), None, None) | (None, None, None) => {}
-                _ => return Err(BundleError::CutShort),
+                _ => return Err(BundleError::Truncated),
             }
         }
         if open.is_some() {
-            return Err(BundleError::CutShort);
+            return Err(BundleError::Truncated);
         }
     }
     Ok(sections)
 }
 
-fn label<'l>(line: &'l str, prefix: &str) -> Option<&'l str> {
+fn parse_label<'l>(line: &'l str, prefix: &str) -> Option<&'l str> {
     line.strip_prefix(prefix)?.strip_suffix("-----")
 }

@@ -4,23 +4,23 @@ use std::fmt;
 
 use hafleet_model::NodeId;
 
-use crate::principal::{PersonName, Principal};
+use crate::principal::{UserName, Principal};
 
 /// The owner of a certificate, independent of the role and addresses in it.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum Holder {
     Node(NodeId),
     /// A node's per-node [`crate::IntermediateCa`]. Revoking it also revokes every node that it certified.
-    Issuer(NodeId),
+    IntermediateCa(NodeId),
     /// A user, in any role.
-    Person(PersonName),
+    User(UserName),
 }
 
 impl From<&Principal> for Holder {
     fn from(principal: &Principal) -> Self {
         match principal {
             Principal::Node(id) => Self::Node(id.clone()),
-            Principal::Person { name, .. } => Self::Person(name.clone()),
+            Principal::User { name, .. } => Self::User(name.clone()),
         }
     }
 }
@@ -31,8 +31,8 @@ impl fmt::Display for Holder {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Self::Node(id) => write!(f, "node {id}"),
-            Self::Issuer(id) => write!(f, "the issuer of {id}"),
-            Self::Person(name) => write!(f, "person {name}"),
+            Self::IntermediateCa(id) => write!(f, "the issuer of {id}"),
+            Self::User(name) => write!(f, "person {name}"),
         }
     }
 }
@@ -42,8 +42,8 @@ impl Holder {
     pub fn to_path(&self) -> String {
         match self {
             Self::Node(id) => format!("node/{id}"),
-            Self::Issuer(id) => format!("issuer/{id}"),
-            Self::Person(name) => format!("person/{name}"),
+            Self::IntermediateCa(id) => format!("issuer/{id}"),
+            Self::User(name) => format!("person/{name}"),
         }
     }
 
@@ -52,8 +52,8 @@ impl Holder {
         let (kind, name) = path.split_once('/')?;
         match kind {
             "node" => NodeId::new(name).ok().map(Self::Node),
-            "issuer" => NodeId::new(name).ok().map(Self::Issuer),
-            "person" => PersonName::new(name).ok().map(Self::Person),
+            "issuer" => NodeId::new(name).ok().map(Self::IntermediateCa),
+            "person" => UserName::new(name).ok().map(Self::User),
             _ => None,
         }
     }

@@ -7,12 +7,12 @@ use hafleet_model::NodeId;
 use rustls::pki_types::UnixTime;
 
 use super::*;
-use crate::authority::{Authority, IssueRequest};
-use crate::certificate::{self, CertificateFacts};
+use crate::root_ca::{RootCa, IssueRequest};
+use crate::certificate::{self, CertificateDetails};
 use crate::credentials::{Credentials, provider};
-use crate::handshake_tests::{ada, authority, issue, node};
-use crate::principal::{PersonName, Principal, Role};
-use crate::revocation::making::RevokeRequest;
+use crate::handshake_tests::{ada, root_ca, issue, node};
+use crate::principal::{UserName, Principal, Role};
+use crate::revocation::signing::RevokeRequest;
 
 const MINUTE: Duration = Duration::from_secs(60);
 
@@ -20,7 +20,7 @@ fn lb3() -> Holder {
     Holder::from(&node("lb3"))
 }
 
-fn by_name(holder: Holder) -> RevokeRequest {
+fn revoke_holder(holder: Holder) -> RevokeRequest {
     RevokeRequest {
         holders: vec![holder],
         ..RevokeRequest::default()
@@ -28,32 +28,32 @@ fn by_name(holder: Holder) -> RevokeRequest {
 }
 
 /// Issues a certificate at time `now` and returns its details.
-fn made(shop: &Authority, request: &IssueRequest, now: SystemTime) -> CertificateFacts {
+fn issue_details(shop: &RootCa, request: &IssueRequest, now: SystemTime) -> CertificateDetails {
     let issued = shop.issue_at(request, now).unwrap();
-    certificate::describe(&issued.certificate_pem).unwrap()
+    certificate::parse_pem(&issued.certificate_pem).unwrap()
 }
 
 #[test]
 fn holder_revocation_applies_only_before_the_cutoff()
  {
-    let shop = authority("shop");
+    let shop = root_ca("shop");
     let now = SystemTime::now();
-    let crl = shop.revoke(None, &by_name(lb3()), now).unwrap();
+    let crl = shop.revoke(None, &revoke_holder(lb3()), now).unwrap();
     let local = issue(&shop, node("lb1"));
-    assert!(local.revoke(crl.as_bytes()).unwrap());
+    assert!(local.add_crl(crl.as_bytes()).unwrap());
     let revocations = local.revocations();
-    let is_revoked = |details: &CertificateFacts| revocations.is_revoked(&details.revocable());
+    let is_revoked = |details: &CertificateDetails| revocations.is_revoked(&details.revocation_key());
 
     let request = IssueRequest::new(node("lb3"));
     for age in [Duration::ZERO, MINUTE, 300 * 24 * 60 * MINUTE] {
         assert!(
-            is_revoked(&made(&shop, &request, now - age)),
+            is_revoked(&issue_details(&shop, &request, now - age)),
             "{age:?}"
         );
     }
     // The issuing CA's clock is ahead, or it has not received the CRL yet.
-    assert!(is_revoked(&made(&shop, &request, now + 4 * MINUTE)));
-    assert!(!is_revoked(&made(&shop, &request, now + 6 * MINUTE)));
+    assert!(is_revoked(&issue_details(&shop, &request, now + 4 * MINUTE)));
+    assert!(!is_revoked(&issue_details(&shop, &request, now + 6 * MINUTE)));
     // A CA that has the CRL can immediately issue a valid certificate.
     let cutoff = revocations.revoked_before(&lb3());
     assert!(cutoff.is_some());
@@ -61,82 +61,82 @@ fn holder_revocation_applies_only_before_the_cutoff()
         revoked_before: cutoff,
         ..request.clone()
     };
-    assert!(!is_revoked(&made(&shop, &reissued, now)));
+    assert!(!is_revoked(&issue_details(&shop, &reissued, now)));
     // A CA without the CRL may renew the old certificate. The renewal inherits `held_since`, so it is revoked however
     // late it is.
-    let old = made(&shop, &request, now - MINUTE);
+    let old = issue_details(&shop, &request, now - MINUTE);
     let renewed = IssueRequest {
         held_since: Some(old.held_since),
         ..request
     };
-    let renewed = made(&shop, &renewed, now + 60 * MINUTE);
+    let renewed = issue_details(&shop, &renewed, now + 60 * MINUTE);
     assert_eq!(renewed.held_since, old.not_before);
     assert!(renewed.not_before > old.not_before && is_revoked(&renewed));
 
-    assert!(!is_revoked(&local.facts()));
-    assert!(!is_revoked(&issue(&shop, ada()).facts()));
+    assert!(!is_revoked(&local.certificate_details()));
+    assert!(!is_revoked(&issue(&shop, ada()).certificate_details()));
 }
 
 #[test]
 fn user_revocation_covers_all_roles_but_not_a_node_of_that_name() {
-    let shop = authority("shop");
-    let name = PersonName::new("lb3").unwrap();
-    let request = by_name(Holder::Person(name.clone()));
+    let shop = root_ca("shop");
+    let name = UserName::new("lb3").unwrap();
+    let request = revoke_holder(Holder::User(name.clone()));
     let crl = shop.revoke(None, &request, SystemTime::now()).unwrap();
     let local = issue(&shop, node("lb1"));
-    local.revoke(crl.as_bytes()).unwrap();
+    local.add_crl(crl.as_bytes()).unwrap();
     let is_revoked = |principal| {
-        let certificate = issue(&shop, principal).facts().revocable();
+        let certificate = issue(&shop, principal).certificate_details().revocation_key();
         local.revocations().is_revoked(&certificate)
     };
     for role in Role::ALL {
         let name = name.clone();
-        assert!(is_revoked(Principal::Person { name, role }), "{role}");
+        assert!(is_revoked(Principal::User { name, role }), "{role}");
     }
     assert!(!is_revoked(node("lb3")));
 }
 
 #[test]
 fn per_node_ca_is_revoked_by_node_id() {
-    let shop = authority("shop");
+    let shop = root_ca("shop");
     let intermediate = |node, revoked_before| {
-        let issued = shop.make_issuer(node, 60 * MINUTE, revoked_before, SystemTime::now());
-        let details = certificate::describe(&issued.unwrap().certificate_pem).unwrap();
-        details.revocable()
+        let issued = shop.issue_node_intermediate(node, 60 * MINUTE, revoked_before, SystemTime::now());
+        let details = certificate::parse_pem(&issued.unwrap().certificate_pem).unwrap();
+        details.revocation_key()
     };
     let [lb1_id, lb3_id] = ["lb1", "lb3"].map(|node| NodeId::new(node).unwrap());
-    let holder = Holder::Issuer(lb3_id.clone());
-    let request = by_name(holder.clone());
+    let holder = Holder::IntermediateCa(lb3_id.clone());
+    let request = revoke_holder(holder.clone());
     let crl = shop.revoke(None, &request, SystemTime::now()).unwrap();
     let local = issue(&shop, node("lb1"));
-    local.revoke(crl.as_bytes()).unwrap();
+    local.add_crl(crl.as_bytes()).unwrap();
     let revocations = local.revocations();
     assert!(revocations.is_revoked(&intermediate(&lb3_id, None)));
     assert!(!revocations.is_revoked(&intermediate(&lb3_id, revocations.revoked_before(&holder))));
     assert!(!revocations.is_revoked(&intermediate(&lb1_id, None)));
-    let lb3 = issue(&shop, node("lb3")).facts().revocable();
+    let lb3 = issue(&shop, node("lb3")).certificate_details().revocation_key();
     assert!(!revocations.is_revoked(&lb3));
 }
 
 #[test]
 fn crls_accumulate_in_any_order() {
-    let shop = authority("shop");
+    let shop = root_ca("shop");
     let local = issue(&shop, node("lb1"));
     let serials = [1, 2].map(|number| Serial::new(&[number]));
     let revoke_serial = |number: usize| vec![serials[number].clone()].into();
     let sign = |previous: &[RevocationList], request: &RevokeRequest| {
         let crl = shop.revoke(previous, request, SystemTime::now()).unwrap();
-        shop.examine(crl.as_bytes()).unwrap()
+        shop.verify_crl(crl.as_bytes()).unwrap()
     };
     // Two admins revoke independently, then a CLI without support for holders extends the first CRL.
-    let (first, second) = (sign(&[], &revoke_serial(0)), sign(&[], &by_name(lb3())));
+    let (first, second) = (sign(&[], &revoke_serial(0)), sign(&[], &revoke_holder(lb3())));
     assert_eq!((first.number(), second.number()), (1, 1));
     let third = sign(std::slice::from_ref(&first), &revoke_serial(1));
     assert!(third.covers(&first) && !third.covers(&second) && !first.covers(&third));
     for crl in [&third, &second] {
-        assert!(local.revoke(crl.der()).unwrap());
+        assert!(local.add_crl(crl.der()).unwrap());
     }
-    assert!(!local.revoke(first.der()).unwrap(), "the CRL adds no entries");
+    assert!(!local.add_crl(first.der()).unwrap(), "the CRL adds no entries");
     let revocations = local.revocations();
     assert_eq!(revocations.lists().count(), 2);
     assert_eq!(revocations.numbers().into_values().collect::<Vec<_>>(), [2]);
@@ -145,14 +145,14 @@ fn crls_accumulate_in_any_order() {
     // A CRL that contains all entries supersedes the others.
     let merged = sign(&[third, second], &RevokeRequest::default());
     assert_eq!((merged.number(), merged.revoked().len()), (3, 2));
-    assert!(local.revoke(merged.der()).unwrap());
+    assert!(local.add_crl(merged.der()).unwrap());
     assert_eq!(local.revocations().lists().count(), 1);
     assert!(local.revocations().revoked_before(&lb3()).is_some());
 }
 
 #[test]
 fn future_cutoff_prevents_issuing() {
-    let shop = authority("shop");
+    let shop = root_ca("shop");
     let now = SystemTime::now();
     let cutoff_in = |offset: Duration| IssueRequest {
         revoked_before: Some(Timestamp::try_from(now + offset).unwrap()),
@@ -168,15 +168,15 @@ fn future_cutoff_prevents_issuing() {
 fn standard_verifier_ignores_private_extensions() {
     use rustls::server::WebPkiClientVerifier;
 
-    let shop = authority("shop");
+    let shop = root_ca("shop");
     let [revoked, other] = [issue(&shop, node("lb3")), issue(&shop, node("lb1"))];
     let request = RevokeRequest {
-        serials: vec![revoked.facts().serial],
+        serials: vec![revoked.certificate_details().serial],
         holders: vec![lb3(), Holder::from(&node("lb1"))],
     };
     let crl = shop.revoke(None, &request, SystemTime::now()).unwrap();
     let crl = CertificateRevocationListDer::from_pem_slice(crl.as_bytes()).unwrap();
-    let roots = Arc::clone(&other.shared().material().roots);
+    let roots = Arc::clone(&other.live().material().roots);
     let verifier = WebPkiClientVerifier::builder_with_provider(roots, provider())
         .with_crls([crl])
         .build()
@@ -186,11 +186,11 @@ fn standard_verifier_ignores_private_extensions() {
         verified.map(|_| ()).map_err(|error| error.to_string())
     };
     let leaf =
-        |credentials: &Credentials| credentials.shared().material().certified.cert[0].clone();
+        |credentials: &Credentials| credentials.live().material().certified.cert[0].clone();
     assert!(verify(&leaf(&revoked)).unwrap_err().contains("Revoked"));
     verify(&leaf(&other)).unwrap();
     let renewed = IssueRequest {
-        held_since: Some(other.facts().held_since),
+        held_since: Some(other.certificate_details().held_since),
         ..IssueRequest::new(node("lb1"))
     };
     let renewed = shop.issue(&renewed).unwrap().certificate_pem;
@@ -206,16 +206,16 @@ fn extension_oids(certificate_pem: &str) -> Vec<Vec<u8>> {
 }
 
 /// Issues a certificate that renews one from an hour ago.
-fn renewed_pem(shop: &Authority, principal: Principal) -> String {
+fn renewed_pem(shop: &RootCa, principal: Principal) -> String {
     let now = SystemTime::now();
     let request = IssueRequest::new(principal);
-    let held_since = made(shop, &request, now - 60 * MINUTE).held_since;
+    let held_since = issue_details(shop, &request, now - 60 * MINUTE).held_since;
     let request = IssueRequest {
         held_since: Some(held_since),
         ..request
     };
     let renewed = shop.issue_at(&request, now).unwrap().certificate_pem;
-    assert_eq!(certificate::describe(&renewed).unwrap().held_since, held_since);
+    assert_eq!(certificate::parse_pem(&renewed).unwrap().held_since, held_since);
     renewed
 }
 
@@ -223,10 +223,10 @@ fn renewed_pem(shop: &Authority, principal: Principal) -> String {
 /// `renewed_user_certificate_keeps_the_released_oid`.
 #[test]
 fn certificate_oid_arcs_fit_in_31_bits() {
-    let shop = authority("shop");
+    let shop = root_ca("shop");
     let now = SystemTime::now();
     let first = |principal| shop.issue_at(&IssueRequest::new(principal), now).unwrap();
-    let intermediate = shop.make_issuer(&NodeId::new("lb1").unwrap(), 60 * MINUTE, None, now);
+    let intermediate = shop.issue_node_intermediate(&NodeId::new("lb1").unwrap(), 60 * MINUTE, None, now);
     for certificate_pem in [
         shop.certificate_pem().to_owned(),
         intermediate.unwrap().certificate_pem,
@@ -252,6 +252,6 @@ fn renewed_user_certificate_keeps_the_released_oid() {
         0x69, 0x82, 0xb6, 0xdb, 0xdb, 0xe9, 0xb9, 0x8c, 0xfa, 0xae, 0xe7, 0x83, 0xd4, 0x85, 0xba,
         0xb5, 0x96, 0x84, 0xa5, 0x47, 0x02,
     ];
-    let renewed = renewed_pem(&authority("shop"), ada());
+    let renewed = renewed_pem(&root_ca("shop"), ada());
     assert!(extension_oids(&renewed).contains(&released));
 }

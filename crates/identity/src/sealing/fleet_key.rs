@@ -88,7 +88,7 @@ impl FleetKey {
         fleet: &FleetName,
     ) -> Result<SealedKey, SealingError> {
         let public = HpkePublicKey(recipient.as_bytes().to_vec());
-        let sealed = SUITE.seal(&info(fleet), b"", self.0.as_slice(), &public);
+        let sealed = SUITE.seal(&hpke_info(fleet), b"", self.0.as_slice(), &public);
         let (share, key) = sealed.map_err(|_| SealingError::Malformed {
             what: "the node's public key",
             reason: "not usable for encryption",
@@ -124,7 +124,7 @@ impl FleetKey {
         bytes: Vec<u8>,
         context: &[u8],
     ) -> Result<Zeroizing<Vec<u8>>, SealingError> {
-        let undecryptable = |_| SealingError::Refused { what: "the data" };
+        let undecryptable = |_| SealingError::DecryptionFailed { what: "the data" };
         let mut bytes = Zeroizing::new(bytes);
         let nonce = Nonce::assume_unique_for_key(nonce);
         let len = self
@@ -181,13 +181,13 @@ impl SealedKey {
             what: "the encrypted fleet key",
             reason: "invalid base64",
         };
-        let undecryptable = SealingError::Refused {
+        let undecryptable = SealingError::DecryptionFailed {
             what: "the fleet key",
         };
         let share = EncapsulatedSecret(STANDARD.decode(&self.share).map_err(malformed)?);
         let sealed = STANDARD.decode(&self.key).map_err(malformed)?;
         let private = HpkePrivateKey::from(node_key.secret().to_vec());
-        let opened = SUITE.open(&share, &info(fleet), b"", &sealed, &private);
+        let opened = SUITE.open(&share, &hpke_info(fleet), b"", &sealed, &private);
         let Ok(opened) = opened.map(Zeroizing::new) else {
             return Err(undecryptable);
         };
@@ -201,6 +201,6 @@ impl SealedKey {
 }
 
 /// Returns the HPKE `info`, which binds an encrypted key to this fleet and purpose.
-fn info(fleet: &FleetName) -> Vec<u8> {
+fn hpke_info(fleet: &FleetName) -> Vec<u8> {
     format!("hafleet fleet key 1\0{fleet}").into_bytes()
 }

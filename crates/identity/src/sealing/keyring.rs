@@ -21,7 +21,7 @@ const MAX_KEYS: usize = 64;
 /// A node's own key pair and its fleet keys. Changes are synced to disk before they take effect.
 #[derive(Debug)]
 pub struct Keyring {
-    own: NodeKey,
+    node_key: NodeKey,
     fleet: FleetName,
     path: PathBuf,
     /// Oldest first.
@@ -29,7 +29,7 @@ pub struct Keyring {
 }
 
 #[derive(Serialize, Deserialize)]
-struct Written {
+struct KeyringFile {
     version: u32,
     keys: Vec<SealedKey>,
 }
@@ -50,13 +50,13 @@ impl Keyring {
             Err(source) => return Err(SealingError::File { path, source }),
         };
         let mut keyring = Self {
-            own: node_key,
+            node_key,
             fleet,
             path,
             keys: Vec::new(),
         };
-        for sealed in text.as_deref().map(read).transpose()?.unwrap_or_default() {
-            match sealed.open(&keyring.own, &keyring.fleet) {
+        for sealed in text.as_deref().map(parse_file).transpose()?.unwrap_or_default() {
+            match sealed.open(&keyring.node_key, &keyring.fleet) {
                 Ok(key) => keyring.keys.push(key),
                 Err(error) => {
                     tracing::warn!(path = %keyring.path.display(), %error, "cannot decrypt a stored fleet key; requesting it again");
@@ -68,7 +68,7 @@ impl Keyring {
 
     /// Returns the public key to which other nodes seal data for this node.
     pub fn recipient(&self) -> Recipient {
-        self.own.recipient()
+        self.node_key.recipient()
     }
 
     pub fn get(&self, id: &KeyId) -> Option<&FleetKey> {
@@ -79,7 +79,7 @@ impl Keyring {
     ///
     /// # Errors
     /// Fails if the file cannot be written, in which case the keyring is unchanged.
-    pub fn learn(&mut self, key: FleetKey) -> Result<bool, SealingError> {
+    pub fn insert(&mut self, key: FleetKey) -> Result<bool, SealingError> {
         if self.get(&key.id()).is_some() {
             return Ok(false);
         }
@@ -96,16 +96,16 @@ impl Keyring {
     ///
     /// # Errors
     /// Fails if the key cannot be decrypted or stored.
-    pub fn learn_sealed(
+    pub fn insert_sealed(
         &mut self,
         sealed: &SealedKey,
         expected: &KeyId,
     ) -> Result<bool, SealingError> {
-        let key = sealed.open(&self.own, &self.fleet)?;
+        let key = sealed.open(&self.node_key, &self.fleet)?;
         if key.id() != *expected {
             return Ok(false);
         }
-        self.learn(key)?;
+        self.insert(key)?;
         Ok(true)
     }
 
@@ -125,14 +125,14 @@ impl Keyring {
     ///
     /// # Errors
     /// Returns [`SealingError::UnknownKey`] if neither has the key, or another error if the copy cannot be decrypted.
-    pub fn key_of(&mut self, sealed: &SealedText) -> Result<FleetKey, SealingError> {
+    pub fn resolve_key(&mut self, sealed: &SealedText) -> Result<FleetKey, SealingError> {
         if let Some(key) = self.get(sealed.key()) {
             return Ok(key.clone());
         }
         let id = sealed.key().clone();
-        let key = sealed.key_for(&self.own, &self.fleet)?;
+        let key = sealed.key_for(&self.node_key, &self.fleet)?;
         let key = key.ok_or(SealingError::UnknownKey { id })?;
-        if let Err(error) = self.learn(key.clone()) {
+        if let Err(error) = self.insert(key.clone()) {
             tracing::warn!(key = %key.id(), %error, "cannot store a fleet key");
         }
         Ok(key)
@@ -142,17 +142,17 @@ impl Keyring {
     ///
     /// # Errors
     /// Fails like [`Self::resolve_key`], or if the ciphertext was modified.
-    pub fn read(&mut self, sealed: &SealedText) -> Result<Zeroizing<String>, SealingError> {
-        let key = self.key_of(sealed)?;
+    pub fn decrypt(&mut self, sealed: &SealedText) -> Result<Zeroizing<String>, SealingError> {
+        let key = self.resolve_key(sealed)?;
         sealed.open(&key, &self.fleet)
     }
 
     fn write(&self, keys: &[FleetKey]) -> Result<(), SealingError> {
         let mut sealed = Vec::new();
         for key in keys {
-            sealed.push(key.seal_to(&self.own.recipient(), &self.fleet)?);
+            sealed.push(key.seal_to(&self.node_key.recipient(), &self.fleet)?);
         }
-        let stored = Written {
+        let stored = KeyringFile {
             version: Self::VERSION,
             keys: sealed,
         };
@@ -166,7 +166,7 @@ impl Keyring {
     }
 }
 
-fn read(text: &str) -> Result<Vec<SealedKey>, SealingError> {
+fn parse_file(text: &str) -> Result<Vec<SealedKey>, SealingError> {
     let malformed = |reason| SealingError::Malformed {
         what: "the fleet key file",
         reason,
@@ -182,7 +182,7 @@ fn read(text: &str) -> Result<Vec<SealedKey>, SealingError> {
              fetch the keys from other nodes",
         ));
     }
-    let stored: Written =
+    let stored: KeyringFile =
         serde_json::from_str(text).map_err(|_| malformed("malformed key entry"))?;
     Ok(stored.keys)
 }

@@ -13,7 +13,7 @@ pub mod sealed_text;
 pub use fleet_key::{FleetKey, KeyId, SealedKey};
 pub use keyring::Keyring;
 pub use node_key::{NodeKey, Recipient};
-pub use sealed_text::{Addressees, SealedText};
+pub use sealed_text::{Recipients, SealedText};
 
 use std::io;
 use std::path::PathBuf;
@@ -37,7 +37,7 @@ pub enum SealingError {
         reason: &'static str,
     },
     #[error("cannot decrypt {what}: it was encrypted for another key, or has been modified")]
-    Refused { what: &'static str },
+    DecryptionFailed { what: &'static str },
     #[error("the data is encrypted with fleet key {id}, which this node does not have yet")]
     UnknownKey { id: KeyId },
     /// The cryptography library failed, which happens only without memory or randomness.

@@ -17,7 +17,7 @@ use zeroize::Zeroizing;
 use super::SealingError;
 
 /// The prefix that identifies a node key file.
-const HEADING: &str = "hafleet-node-key-1 ";
+const FILE_PREFIX: &str = "hafleet-node-key-1 ";
 /// The length of an X25519 public or private key, in bytes (RFC 7748).
 const LEN: usize = 32;
 
@@ -79,7 +79,7 @@ impl NodeKey {
         let seed: Curve25519SeedBin<'_> = key.as_be_bytes().map_err(failed)?;
         let mut secret = Zeroizing::new([0; LEN]);
         secret.copy_from_slice(seed.as_ref());
-        Self::of(secret).ok_or(SealingError::Failed("cannot generate a key pair"))
+        Self::from_secret(secret).ok_or(SealingError::Failed("cannot generate a key pair"))
     }
 
     /// Loads the key from `path`, or generates and saves one if the file does not exist.
@@ -92,10 +92,10 @@ impl NodeKey {
             source,
         };
         match fs::read_to_string(path) {
-            Ok(text) => Self::read(path, &Zeroizing::new(text)),
+            Ok(text) => Self::parse_file(path, &Zeroizing::new(text)),
             Err(error) if error.kind() == io::ErrorKind::NotFound => {
                 let key = Self::generate()?;
-                let text = format!("{HEADING}{}\n", STANDARD.encode(key.secret.as_slice()));
+                let text = format!("{FILE_PREFIX}{}\n", STANDARD.encode(key.secret.as_slice()));
                 file::write_new(path, Zeroizing::new(text).as_bytes(), file::PRIVATE)
                     .map_err(failed)?;
                 Ok(key)
@@ -104,7 +104,7 @@ impl NodeKey {
         }
     }
 
-    fn read(path: &Path, text: &str) -> Result<Self, SealingError> {
+    fn parse_file(path: &Path, text: &str) -> Result<Self, SealingError> {
         let path = || path.to_owned();
         let metadata = fs::metadata(path()).map_err(|source| SealingError::File {
             path: path(),
@@ -120,7 +120,7 @@ impl NodeKey {
         };
         let encoded = text
             .trim_end()
-            .strip_prefix(HEADING)
+            .strip_prefix(FILE_PREFIX)
             .ok_or_else(|| no_key("missing prefix"))?;
         let bytes = STANDARD.decode(encoded).map(Zeroizing::new);
         let bytes = bytes.map_err(|_| no_key("invalid base64"))?;
@@ -129,10 +129,10 @@ impl NodeKey {
             return Err(no_key("expected 32 bytes"));
         }
         secret.copy_from_slice(&bytes);
-        Self::of(secret).ok_or_else(|| no_key("not an X25519 key"))
+        Self::from_secret(secret).ok_or_else(|| no_key("not an X25519 key"))
     }
 
-    fn of(secret: Zeroizing<[u8; LEN]>) -> Option<Self> {
+    fn from_secret(secret: Zeroizing<[u8; LEN]>) -> Option<Self> {
         let private = PrivateKey::from_private_key(&X25519, secret.as_slice()).ok()?;
         let public = private.compute_public_key().ok()?;
         let recipient = Recipient(public.as_ref().try_into().ok()?);

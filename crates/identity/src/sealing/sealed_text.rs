@@ -4,27 +4,27 @@ use std::collections::BTreeMap;
 
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
-use hafleet_model::{FleetName, NodeId, version_of};
+use hafleet_model::{FleetName, NodeId, format_version};
 use serde::{Deserialize, Serialize};
 use zeroize::Zeroizing;
 
 use super::{FleetKey, KeyId, NodeKey, Recipient, SealedKey, SealingError};
 
 /// The public keys of the nodes that can decrypt a text.
-pub type Addressees = BTreeMap<NodeId, Recipient>;
+pub type Recipients = BTreeMap<NodeId, Recipient>;
 
 /// An encrypted text, with the fleet key sealed to each node that may decrypt it.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct SealedText {
     key: KeyId,
-    nodes: BTreeMap<String, KeyOf>,
+    nodes: BTreeMap<String, RecipientKey>,
     nonce: String,
     text: String,
 }
 
 /// The fleet key, sealed to one node.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-struct KeyOf {
+struct RecipientKey {
     recipient: String,
     #[serde(flatten)]
     sealed: SealedKey,
@@ -32,7 +32,7 @@ struct KeyOf {
 
 /// The top-level JSON object.
 #[derive(Serialize, Deserialize)]
-struct Written<S> {
+struct Envelope<S> {
     version: u32,
     sealed: S,
 }
@@ -43,7 +43,7 @@ impl SealedText {
 
     /// Returns whether `text` has the sealed format's version. The caller parses any other version itself.
     pub fn is_sealed(text: &str) -> bool {
-        version_of(text).is_ok_and(|version| version == Self::VERSION)
+        format_version(text).is_ok_and(|version| version == Self::VERSION)
     }
 
     /// Encrypts `text` with `key`, and seals the key to each of `recipients`.
@@ -53,16 +53,16 @@ impl SealedText {
     pub fn seal(
         text: &str,
         key: &FleetKey,
-        recipients: &Addressees,
+        recipients: &Recipients,
         fleet: &FleetName,
     ) -> Result<Self, SealingError> {
         let id = key.id();
-        let (nonce, encrypted) = key.encrypt(text.as_bytes(), &context(fleet, &id))?;
+        let (nonce, encrypted) = key.encrypt(text.as_bytes(), &associated_data(fleet, &id))?;
         let mut nodes = BTreeMap::new();
         for (node, recipient) in recipients {
             let sealed = key.seal_to(recipient, fleet)?;
             let recipient = recipient.to_string();
-            nodes.insert(node.to_string(), KeyOf { recipient, sealed });
+            nodes.insert(node.to_string(), RecipientKey { recipient, sealed });
         }
         Ok(Self {
             key: id,
@@ -77,7 +77,7 @@ impl SealedText {
     /// # Errors
     /// Fails if it is malformed or has another version.
     pub fn parse(text: &str) -> Result<Self, SealingError> {
-        let envelope: Written<Self> =
+        let envelope: Envelope<Self> =
             serde_json::from_str(text).map_err(|_| SealingError::Malformed {
                 what: "the encrypted document",
                 reason: "invalid JSON envelope",
@@ -92,8 +92,8 @@ impl SealedText {
     }
 
     /// Serialises the JSON envelope.
-    pub fn body(&self) -> String {
-        let envelope = Written {
+    pub fn to_json(&self) -> String {
+        let envelope = Envelope {
             version: Self::VERSION,
             sealed: self,
         };
@@ -128,7 +128,7 @@ impl SealedText {
         let key = entry.sealed.open(node_key, fleet)?;
         match key.id() == self.key {
             true => Ok(Some(key)),
-            false => Err(SealingError::Refused {
+            false => Err(SealingError::DecryptionFailed {
                 what: "the fleet key",
             }),
         }
@@ -152,13 +152,13 @@ impl SealedText {
         let nonce = nonce.try_into();
         let nonce = nonce.map_err(|_| malformed("the nonce is not 12 bytes long"))?;
         let ciphertext = decode(&self.text).map_err(|_| malformed("the ciphertext is not base64"))?;
-        let plaintext = key.decrypt(nonce, ciphertext, &context(fleet, &self.key))?;
+        let plaintext = key.decrypt(nonce, ciphertext, &associated_data(fleet, &self.key))?;
         let plaintext = std::str::from_utf8(&plaintext).map_err(|_| malformed("the plaintext is not UTF-8"))?;
         Ok(Zeroizing::new(plaintext.to_owned()))
     }
 }
 
 /// Returns the associated data, which binds a ciphertext to this fleet, key and purpose.
-fn context(fleet: &FleetName, key: &KeyId) -> Vec<u8> {
+fn associated_data(fleet: &FleetName, key: &KeyId) -> Vec<u8> {
     format!("hafleet sealed text 2\0{fleet}\0{key}").into_bytes()
 }

@@ -15,7 +15,7 @@ fn node(name: &str) -> NodeId {
     NodeId::new(name).unwrap()
 }
 
-fn addressees(keys: &[(&str, &NodeKey)]) -> Addressees {
+fn recipients(keys: &[(&str, &NodeKey)]) -> Recipients {
     let entry = |(name, key): &(&str, &NodeKey)| (node(name), key.recipient());
     keys.iter().map(entry).collect()
 }
@@ -29,9 +29,9 @@ fn keyring(directory: &std::path::Path) -> Keyring {
 fn only_recipients_can_decrypt() {
     let [lb1_key, lb2_key, other] = [(); 3].map(|()| NodeKey::generate().unwrap());
     let key = FleetKey::generate().unwrap();
-    let public_keys = addressees(&[("lb1", &lb1_key), ("lb2", &lb2_key)]);
+    let public_keys = recipients(&[("lb1", &lb1_key), ("lb2", &lb2_key)]);
     let sealed = SealedText::seal(TEXT, &key, &public_keys, &fleet()).unwrap();
-    let body = sealed.body();
+    let body = sealed.to_json();
     assert!(!body.contains("nobody else"), "{body}");
     assert!(SealedText::is_sealed(&body));
     let parsed = SealedText::parse(&body).unwrap();
@@ -53,8 +53,8 @@ fn only_recipients_can_decrypt() {
 fn tampering_is_detected() {
     let node_key = NodeKey::generate().unwrap();
     let key = FleetKey::generate().unwrap();
-    let sealed = SealedText::seal(TEXT, &key, &addressees(&[("lb1", &node_key)]), &fleet()).unwrap();
-    let body = sealed.body();
+    let sealed = SealedText::seal(TEXT, &key, &recipients(&[("lb1", &node_key)]), &fleet()).unwrap();
+    let body = sealed.to_json();
     let mut opened = 0;
     for index in 0..body.len() {
         let mut bytes = body.clone().into_bytes();
@@ -81,8 +81,8 @@ fn tampering_is_detected() {
 fn encryption_is_randomised() {
     let node_key = NodeKey::generate().unwrap();
     let key = FleetKey::generate().unwrap();
-    let seal = || SealedText::seal(TEXT, &key, &addressees(&[("lb1", &node_key)]), &fleet());
-    assert_ne!(seal().unwrap().body(), seal().unwrap().body());
+    let seal = || SealedText::seal(TEXT, &key, &recipients(&[("lb1", &node_key)]), &fleet());
+    assert_ne!(seal().unwrap().to_json(), seal().unwrap().to_json());
 }
 
 #[test]
@@ -90,8 +90,8 @@ fn keyring_persists_across_restarts() {
     let directory = tempfile::tempdir().unwrap();
     let key = FleetKey::generate().unwrap();
     let mut ring = keyring(directory.path());
-    assert!(ring.learn(key.clone()).unwrap());
-    assert!(!ring.learn(key.clone()).unwrap());
+    assert!(ring.insert(key.clone()).unwrap());
+    assert!(!ring.insert(key.clone()).unwrap());
     let reopened = keyring(directory.path());
     assert_eq!(reopened.recipient(), ring.recipient());
     assert_eq!(reopened.get(&key.id()).unwrap().id(), key.id());
@@ -111,17 +111,17 @@ fn fleet_key_can_be_shared_with_a_new_node() {
     let (first, second) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
     let (mut first, mut second) = (keyring(first.path()), keyring(second.path()));
     let key = FleetKey::generate().unwrap();
-    first.learn(key.clone()).unwrap();
+    first.insert(key.clone()).unwrap();
     let share = first.share(&key.id(), &second.recipient()).unwrap();
-    let sealed = SealedText::seal(TEXT, &key, &Addressees::new(), &fleet()).unwrap();
+    let sealed = SealedText::seal(TEXT, &key, &Recipients::new(), &fleet()).unwrap();
     assert!(matches!(
-        second.read(&sealed),
+        second.decrypt(&sealed),
         Err(SealingError::UnknownKey { .. })
     ));
     let other = FleetKey::generate().unwrap().id();
-    assert!(!second.learn_sealed(&share, &other).unwrap());
-    assert!(second.learn_sealed(&share, &key.id()).unwrap());
-    assert_eq!(second.read(&sealed).unwrap().as_str(), TEXT);
+    assert!(!second.insert_sealed(&share, &other).unwrap());
+    assert!(second.insert_sealed(&share, &key.id()).unwrap());
+    assert_eq!(second.decrypt(&sealed).unwrap().as_str(), TEXT);
     let unknown = first.share(&other, &second.recipient()).unwrap_err();
     assert!(matches!(unknown, SealingError::UnknownKey { .. }));
 }

@@ -3,9 +3,9 @@
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
-use super::placing::place;
+use super::services::add_services;
 use super::{Endpoint, Endpoints};
-use crate::reach::AgentPorts;
+use crate::address_policy::AgentPorts;
 use crate::spec::{Backend, DiscoveredServers, Server, Spec};
 
 /// Returns `spec` with the discovered services and servers added, for a node in `zone`.
@@ -25,11 +25,11 @@ pub fn effective_spec(
         return spec;
     }
     let static_backends = spec.backends.len();
-    place(&mut spec, &endpoints.services);
+    add_services(&mut spec, &endpoints.services);
     for (index, backend) in spec.backends.iter_mut().enumerate() {
         let is_service = index >= static_backends;
         if is_service || !backend.sources.is_empty() {
-            add_servers(backend, endpoints.of(&backend.name), zone, agents);
+            add_servers(backend, endpoints.for_backend(&backend.name), zone, agents);
         }
     }
     spec
@@ -47,18 +47,18 @@ fn add_servers(backend: &mut Backend, endpoints: &[Endpoint], zone: Option<&str>
         .iter()
         .filter(|endpoint| !static_names.contains(&endpoint.name))
         // Leaders running 0.2.0 or earlier do not filter out forbidden addresses.
-        .filter(|endpoint| !agents.judge(endpoint.place()).is_closed());
+        .filter(|endpoint| !agents.check(endpoint.socket_addr()).is_forbidden());
     let settings = backend.discovered.clone();
     let servers = added.map(|endpoint| {
         let is_backup = prefers_zone && !is_in_zone(endpoint);
-        Arc::new(endpoint.server(&settings, is_backup))
+        Arc::new(endpoint.to_server(&settings, is_backup))
     });
     backend.servers.extend(servers);
 }
 
 impl Endpoint {
     /// Converts the endpoint to a server with the backend's `settings` for discovered servers.
-    pub fn server(&self, settings: &DiscoveredServers, backup: bool) -> Server {
+    pub fn to_server(&self, settings: &DiscoveredServers, backup: bool) -> Server {
         Server {
             name: self.name.clone(),
             address: self.address.to_string(),

@@ -53,7 +53,7 @@ fn http(name: &str) -> Service {
     }
 }
 
-fn found(backend: &str, servers: Vec<Endpoint>) -> Endpoints {
+fn endpoints_for(backend: &str, servers: Vec<Endpoint>) -> Endpoints {
     Endpoints {
         backends: [(backend.to_owned(), servers)].into(),
         services: Vec::new(),
@@ -62,7 +62,7 @@ fn found(backend: &str, servers: Vec<Endpoint>) -> Endpoints {
 
 #[test]
 fn discovered_servers_never_replace_static_servers() {
-    let endpoints = found("app", vec![endpoint("fixed", "a"), endpoint("i-1", "a")]);
+    let endpoints = endpoints_for("app", vec![endpoint("fixed", "a"), endpoint("i-1", "a")]);
     let effective = effective(&endpoints, None);
     let servers = &effective.backends[0].servers;
     let names: Vec<_> = servers.iter().map(|server| server.name.as_str()).collect();
@@ -76,13 +76,13 @@ fn discovered_servers_never_replace_static_servers() {
 
 #[test]
 fn backend_without_sources_ignores_endpoints() {
-    let endpoints = found("other", vec![endpoint("i-1", "a")]);
+    let endpoints = endpoints_for("other", vec![endpoint("i-1", "a")]);
     assert_eq!(effective(&endpoints, None), spec());
 }
 
 #[test]
 fn other_zones_are_backups_only_if_own_zone_has_servers() {
-    let endpoints = found("app", vec![endpoint("i-1", "a"), endpoint("i-2", "b")]);
+    let endpoints = endpoints_for("app", vec![endpoint("i-1", "a"), endpoint("i-2", "b")]);
     let backups = |zone| {
         let effective = effective(&endpoints, zone);
         let servers = effective.backends[0].servers.iter().skip(1);
@@ -97,7 +97,7 @@ fn other_zones_are_backups_only_if_own_zone_has_servers() {
 fn http_service_becomes_backend_and_route() {
     let endpoints = Endpoints {
         services: vec![http("shop"), http("app")],
-        ..found("shop", vec![endpoint("shop-1", "a")])
+        ..endpoints_for("shop", vec![endpoint("shop-1", "a")])
     };
     let effective = effective(&endpoints, None);
     let routes = &effective.frontends[0].routes;
@@ -139,7 +139,7 @@ fn forbidden_addresses_are_filtered_out() {
     let forbidden = [("127.0.0.1", 8081), ("192.0.2.1", 8081), ("0.0.0.0", 80)];
     let forbidden = forbidden.map(|(address, port)| endpoint_at(address, address, port));
     let allowed = [endpoint_at("good", "192.0.2.1", 8080), endpoint_at("old", "127.0.0.1", 80)];
-    let endpoints = found("app", forbidden.into_iter().chain(allowed).collect());
+    let endpoints = endpoints_for("app", forbidden.into_iter().chain(allowed).collect());
     let effective = effective_spec(spec(), &endpoints, None, &agents);
     let servers = effective.backends[0].servers.iter();
     let names: Vec<_> = servers.map(|server| server.name.as_str()).collect();

@@ -6,24 +6,24 @@
 //! rendering.
 
 mod effective;
-mod placing;
+mod services;
 
 use std::collections::BTreeMap;
 use std::net::{IpAddr, SocketAddr};
 
 use serde::{Deserialize, Serialize};
 
-use crate::document::{BodyError, DocumentKind, read_body, write_body};
+use crate::document::{BodyError, DocumentKind, parse_body, serialize_body};
 
 pub use effective::effective_spec;
-pub use placing::{Unplaced, unplaced};
+pub use services::{SkippedService, skipped_services};
 
 /// The maximum number of discovered servers across all backends.
 pub const MAX_ENDPOINTS: usize = 50_000;
 
 /// The `source` of endpoints that are copies of static servers. They stay in service until all the discovery sources
 /// that replace them have responded.
-pub const OF_SPEC: &str = "spec";
+pub const STATIC_SOURCE: &str = "spec";
 
 /// A discovered server.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
@@ -42,7 +42,7 @@ pub struct Endpoint {
 }
 
 impl Endpoint {
-    pub fn place(&self) -> SocketAddr {
+    pub fn socket_addr(&self) -> SocketAddr {
         SocketAddr::new(self.address, self.port)
     }
 }
@@ -66,29 +66,29 @@ impl Endpoints {
     /// # Errors
     /// Fails if the body is malformed, has an unsupported version, or has too many servers.
     pub fn parse(body: &str) -> Result<Self, BodyError> {
-        let endpoints: Self = read_body(DocumentKind::Endpoints, Self::VERSION, body)?;
+        let endpoints: Self = parse_body(DocumentKind::Endpoints, Self::VERSION, body)?;
         let found = endpoints.backends.values().map(Vec::len).sum();
         if found > MAX_ENDPOINTS {
             return Err(BodyError::TooMany {
                 kind: DocumentKind::Endpoints,
                 found,
-                most: MAX_ENDPOINTS,
+                limit: MAX_ENDPOINTS,
             });
         }
-        Ok(endpoints.in_order())
+        Ok(endpoints.sorted())
     }
 
     /// Serializes the document body deterministically, regardless of discovery order.
     pub fn body(&self) -> String {
-        write_body(Self::VERSION, &self.clone().in_order())
+        serialize_body(Self::VERSION, &self.clone().sorted())
     }
 
     /// Returns the servers of `backend`, or an empty slice if it has no entry.
-    pub fn of(&self, backend: &str) -> &[Endpoint] {
+    pub fn for_backend(&self, backend: &str) -> &[Endpoint] {
         self.backends.get(backend).map_or(&[], Vec::as_slice)
     }
 
-    fn in_order(mut self) -> Self {
+    fn sorted(mut self) -> Self {
         for servers in self.backends.values_mut() {
             servers.sort();
         }

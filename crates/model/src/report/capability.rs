@@ -148,7 +148,7 @@ const FIELDS_0_3: &[&str] = &[
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::spec::read;
+    use crate::spec::parse_yaml;
 
     #[test]
     fn spec_requires_the_capabilities_of_its_written_fields() {
@@ -175,7 +175,7 @@ mod tests {
             ("certificates: []", [false, true]),
             ("addresses: [{ip: 192.0.2.1}]", [false, true]),
         ] {
-            let spec = read(text, 100).unwrap();
+            let spec = parse_yaml(text, 100).unwrap();
             let required = [Capability::Spec02, Capability::Spec03]
                 .map(|capability| capability.is_required_by(&spec));
             assert_eq!(required, expected, "{text}");

@@ -7,19 +7,19 @@ use crate::rollout::Conclusion;
 
 /// The proxies of one HAProxy that have an elevated failure rate.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Answers {
+pub struct TrafficFailures {
     /// The running revision, once its analysis is complete. Clients of release 0.3.0 wait for this.
     pub watched: Option<Revision>,
     /// Frontends whose requests match no route, and backends whose servers do not respond.
-    pub unanswered: Vec<Unanswered>,
+    pub unanswered: Vec<ProxyFailures>,
     /// Backends whose servers respond with 5xx.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
-    pub failing: Vec<Unanswered>,
+    pub failing: Vec<ProxyFailures>,
 }
 
 /// The failed requests of one proxy.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Unanswered {
+pub struct ProxyFailures {
     pub name: String,
     /// Whether the proxy is a frontend rather than a backend.
     pub is_frontend: bool,
@@ -62,7 +62,7 @@ pub struct TrafficAlarm {
 ///
 /// A node reports a backend if it performs badly there, or if another node has reported it and needs a comparison.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct BackendPace {
+pub struct BackendPerformance {
     pub backend: String,
     /// The number of requests in the last minute, or of connections in `tcp` mode.
     pub requests: u64,
@@ -79,12 +79,12 @@ pub struct BackendPace {
     pub times_ms: Option<(u64, u64)>,
 }
 
-impl BackendPace {
+impl BackendPerformance {
     /// The mean response time at which a backend is reported, so that other nodes compare theirs.
     pub const SLOW_MS: u64 = 100;
 
     /// Returns whether the backend performs badly here, as opposed to being reported only for comparison.
-    pub fn is_notable(&self) -> bool {
+    pub fn is_degraded(&self) -> bool {
         self.failing_since_ms.is_some()
             || self
                 .times_ms

@@ -14,12 +14,12 @@ pub struct AccessKey {
 }
 
 #[derive(Serialize, Deserialize)]
-struct Text<T> {
-    access_key: Parts<T>,
+struct StoredEntry<T> {
+    access_key: StoredKey<T>,
 }
 
 #[derive(Serialize, Deserialize)]
-struct Parts<T> {
+struct StoredKey<T> {
     secret: T,
     certificate: T,
 }
@@ -30,7 +30,7 @@ impl AccessKey {
         if !text.starts_with('{') {
             return None;
         }
-        let Text { access_key } = serde_json::from_str::<Text<String>>(text).ok()?;
+        let StoredEntry { access_key } = serde_json::from_str::<StoredEntry<String>>(text).ok()?;
         Some(Self {
             secret: Confidential::new(access_key.secret),
             certificate: access_key.certificate,
@@ -38,9 +38,9 @@ impl AccessKey {
     }
 
     /// Returns the stored form.
-    pub fn text(&self) -> Confidential {
-        let entry = Text {
-            access_key: Parts {
+    pub fn encode(&self) -> Confidential {
+        let entry = StoredEntry {
+            access_key: StoredKey {
                 secret: self.secret.expose(),
                 certificate: self.certificate.as_str(),
             },

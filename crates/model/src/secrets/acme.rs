@@ -15,16 +15,16 @@ pub struct AcmeAccount {
     /// The key's JWK thumbprint (RFC 7638) in base64url, which is part of every challenge response.
     pub thumbprint: String,
     /// The registrations, by the CA's directory URL.
-    pub issuers: BTreeMap<String, AcmeIssuer>,
+    pub registrations: BTreeMap<String, AcmeRegistration>,
     /// The certificates obtained through ACME, by name. The fleet renews these.
-    pub issued: BTreeMap<CertificateName, Issued>,
+    pub issued: BTreeMap<CertificateName, IssuanceRecord>,
     /// Replaced certificates that await revocation, by hexadecimal SHA-256 fingerprint.
-    pub to_revoke: BTreeMap<String, Replaced>,
+    pub to_revoke: BTreeMap<String, PendingRevocation>,
 }
 
 /// The fleet's registration with one ACME CA.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub struct AcmeIssuer {
+pub struct AcmeRegistration {
     /// The account URL; `None` until the first order.
     pub account: Option<String>,
     /// The external account binding, if the CA requires one.
@@ -43,7 +43,7 @@ pub struct AccountBinding {
 
 /// The record of a certificate that was obtained through ACME.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Issued {
+pub struct IssuanceRecord {
     /// The CA's directory URL.
     pub directory: String,
     /// The hexadecimal SHA-256 fingerprint. A different certificate under the same name was uploaded manually.
@@ -58,7 +58,7 @@ pub struct Issued {
 
 /// A replaced certificate that awaits revocation.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Replaced {
+pub struct PendingRevocation {
     /// The name under which the certificate was stored.
     pub name: String,
     /// The directory URL of the CA that issued it.
@@ -70,24 +70,24 @@ pub struct Replaced {
 }
 
 #[derive(Serialize, Deserialize)]
-struct Text<T> {
-    acme: Parts<T>,
+struct StoredEntry<T> {
+    acme: StoredAccount<T>,
 }
 
 #[derive(Serialize, Deserialize)]
-struct Parts<T> {
+struct StoredAccount<T> {
     key: T,
     thumbprint: T,
     #[serde(default = "BTreeMap::new")]
-    issuers: BTreeMap<String, IssuerParts<T>>,
+    issuers: BTreeMap<String, StoredRegistration<T>>,
     #[serde(default = "BTreeMap::new")]
-    issued: BTreeMap<String, Issued>,
+    issued: BTreeMap<String, IssuanceRecord>,
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
-    to_revoke: BTreeMap<String, Replaced>,
+    to_revoke: BTreeMap<String, PendingRevocation>,
 }
 
 #[derive(Serialize, Deserialize)]
-struct IssuerParts<T> {
+struct StoredRegistration<T> {
     account: Option<T>,
     key_id: Option<T>,
     hmac_key: Option<T>,
@@ -101,8 +101,8 @@ impl AcmeAccount {
 
     /// Switches to the key of `new`. Each existing registration keeps its previous key until the rollover with its CA
     /// completes.
-    pub fn take_key(&mut self, new: Self) {
-        let accounts = self.issuers.values_mut();
+    pub fn rotate_key(&mut self, new: Self) {
+        let accounts = self.registrations.values_mut();
         for registration in accounts.filter(|registration| registration.account.is_some()) {
             registration.former_key.get_or_insert_with(|| self.key.clone());
         }
@@ -111,10 +111,10 @@ impl AcmeAccount {
 
     /// Parses the output of [`Self::encode`]. Returns `None` for any other text.
     pub(super) fn parse(text: &str) -> Option<Self> {
-        let Text { acme } = serde_json::from_str::<Text<String>>(text).ok()?;
+        let StoredEntry { acme } = serde_json::from_str::<StoredEntry<String>>(text).ok()?;
         let issuers = acme.issuers.into_iter().map(|(directory, stored)| {
             let binding = stored.key_id.zip(stored.hmac_key);
-            let registration = AcmeIssuer {
+            let registration = AcmeRegistration {
                 account: stored.account,
                 binding: binding.map(|(key_id, hmac_key)| AccountBinding {
                     key_id,
@@ -129,17 +129,17 @@ impl AcmeAccount {
         Some(Self {
             key: Confidential::new(acme.key),
             thumbprint: acme.thumbprint,
-            issuers: issuers.collect(),
+            registrations: issuers.collect(),
             issued: issued.collect::<Option<_>>()?,
             to_revoke: acme.to_revoke,
         })
     }
 
     /// Returns the stored form, which avoids PEM for the same reason as [`super::IntermediateCaKey`].
-    pub(super) fn text(&self) -> Confidential {
-        let issuers = self.issuers.iter().map(|(directory, registration)| {
+    pub(super) fn encode(&self) -> Confidential {
+        let issuers = self.registrations.iter().map(|(directory, registration)| {
             let binding = registration.binding.as_ref();
-            let stored = IssuerParts {
+            let stored = StoredRegistration {
                 account: registration.account.as_deref(),
                 key_id: binding.map(|binding| binding.key_id.as_str()),
                 hmac_key: binding.map(|binding| binding.hmac_key.expose()),
@@ -148,8 +148,8 @@ impl AcmeAccount {
             (directory.clone(), stored)
         });
         let issued = self.issued.iter();
-        let entry = Text {
-            acme: Parts {
+        let entry = StoredEntry {
+            acme: StoredAccount {
                 key: self.key.expose(),
                 thumbprint: self.thumbprint.as_str(),
                 issuers: issuers.collect(),

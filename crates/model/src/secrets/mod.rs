@@ -16,10 +16,10 @@ use std::collections::BTreeMap;
 use serde::{Deserialize, Serialize};
 use zeroize::Zeroizing;
 
-use crate::document::version_of;
+use crate::document::format_version;
 
 pub use access_key::AccessKey;
-pub use acme::{AccountBinding, AcmeAccount, AcmeIssuer, Issued, Replaced};
+pub use acme::{AccountBinding, AcmeAccount, AcmeRegistration, IssuanceRecord, PendingRevocation};
 pub use confidential::Confidential;
 pub use name::{CertificateName, CertificateNameError};
 
@@ -48,7 +48,7 @@ pub enum SecretsError {
         "the secrets document has format version {found}, but this hafleet supports version {}: upgrade hafleet",
         Secrets::VERSION
     )]
-    OtherVersion {
+    UnsupportedVersion {
         found: u32,
     },
     #[error(transparent)]
@@ -59,12 +59,12 @@ pub enum SecretsError {
         len: usize,
     },
     #[error("the limit of {MAX_CERTIFICATES} certificates has been reached: remove an unused certificate")]
-    TooMany,
+    TooManyCertificates,
     #[error("the limit of {MAX_ACCESS_KEYS} access keys has been reached: remove an unused key")]
     TooManyKeys,
     /// A certificate's name collides with that of an access key, the intermediate CA or the ACME account.
     #[error("the certificate name {0} is already in use: choose another name")]
-    Taken(CertificateName),
+    NameInUse(CertificateName),
 }
 
 /// The fleet's certificates, access keys, intermediate CA key and ACME account.
@@ -74,7 +74,7 @@ pub enum SecretsError {
 pub struct Secrets {
     certificates: BTreeMap<CertificateName, Confidential>,
     access_keys: BTreeMap<CertificateName, AccessKey>,
-    issuer: Option<IssuerKey>,
+    intermediate_ca: Option<IntermediateCaKey>,
     acme: Option<AcmeAccount>,
 }
 
@@ -100,21 +100,21 @@ impl Secrets {
     /// Fails if the body is malformed, has an unsupported version, or contains an invalid name. The error never quotes
     /// secret content.
     pub fn parse(body: &str) -> Result<Self, SecretsError> {
-        let version = version_of(body).map_err(|error| at(&error))?;
+        let version = format_version(body).map_err(|error| redact_error(&error))?;
         if version != Self::VERSION {
-            return Err(SecretsError::OtherVersion { found: version });
+            return Err(SecretsError::UnsupportedVersion { found: version });
         }
-        let body: Body<String> = serde_json::from_str(body).map_err(|error| at(&error))?;
+        let body: Body<String> = serde_json::from_str(body).map_err(|error| redact_error(&error))?;
         let mut secrets = Self::default();
         for (name, entry) in body.certificates {
             if let Some(key) = AccessKey::parse(&entry.pem) {
                 secrets.access_keys.insert(CertificateName::new(name)?, key);
                 continue;
             }
-            if name == IssuerKey::NAME
-                && let Some(intermediate) = IssuerKey::parse(&entry.pem)
+            if name == IntermediateCaKey::NAME
+                && let Some(intermediate) = IntermediateCaKey::parse(&entry.pem)
             {
-                secrets.issuer = Some(intermediate);
+                secrets.intermediate_ca = Some(intermediate);
                 continue;
             }
             if name == AcmeAccount::NAME
@@ -132,13 +132,13 @@ impl Secrets {
     pub fn body(&self) -> Zeroizing<String> {
         let certificates = self.certificates.iter();
         let certificates = certificates.map(|(name, pem)| (name, pem.clone()));
-        let keys = self.access_keys.iter().map(|(id, key)| (id, key.text()));
+        let keys = self.access_keys.iter().map(|(id, key)| (id, key.encode()));
         let entries = certificates.chain(keys);
         let entries = entries.map(|(name, text)| (name.as_str(), text));
-        let intermediate = self.issuer.as_ref();
-        let intermediate = intermediate.map(|intermediate| (IssuerKey::NAME, intermediate.text()));
+        let intermediate = self.intermediate_ca.as_ref();
+        let intermediate = intermediate.map(|intermediate| (IntermediateCaKey::NAME, intermediate.encode()));
         let acme = self.acme.as_ref();
-        let acme = acme.map(|acme| (AcmeAccount::NAME, acme.text()));
+        let acme = acme.map(|acme| (AcmeAccount::NAME, acme.encode()));
         let entries: Vec<_> = entries.chain(intermediate).chain(acme).collect();
         let body = Body {
             version: Self::VERSION,
@@ -171,15 +171,15 @@ impl Secrets {
             return Err(SecretsError::TooLong { name, len });
         }
         if self.certificates.len() >= MAX_CERTIFICATES && !self.certificates.contains_key(&name) {
-            return Err(SecretsError::TooMany);
+            return Err(SecretsError::TooManyCertificates);
         }
         let is_taken = match name.as_str() {
-            IssuerKey::NAME => self.issuer.is_some(),
+            IntermediateCaKey::NAME => self.intermediate_ca.is_some(),
             AcmeAccount::NAME => self.acme.is_some(),
             _ => false,
         };
         if is_taken {
-            return Err(SecretsError::Taken(name));
+            return Err(SecretsError::NameInUse(name));
         }
         let previous = self.certificates.insert(name.clone(), pem);
         Ok(previous.as_ref() != self.get(&name))
@@ -203,27 +203,27 @@ impl Secrets {
             return Err(SecretsError::TooManyKeys);
         }
         if self.certificates.contains_key(&id) {
-            return Err(SecretsError::Taken(id));
+            return Err(SecretsError::NameInUse(id));
         }
         let previous = self.access_keys.insert(id.clone(), key);
         Ok(previous.as_ref() != self.access_keys.get(&id))
     }
 
-    pub fn issuer(&self) -> Option<&IssuerKey> {
-        self.issuer.as_ref()
+    pub fn intermediate_ca(&self) -> Option<&IntermediateCaKey> {
+        self.intermediate_ca.as_ref()
     }
 
     /// Sets or replaces the fleet's intermediate CA. Returns whether anything changed.
     ///
     /// # Errors
     /// Fails if a certificate is named [`IntermediateCaKey::NAME`].
-    pub fn put_issuer(&mut self, intermediate: IssuerKey) -> Result<bool, SecretsError> {
-        let name = CertificateName::new(IssuerKey::NAME)?;
+    pub fn put_intermediate_ca(&mut self, intermediate: IntermediateCaKey) -> Result<bool, SecretsError> {
+        let name = CertificateName::new(IntermediateCaKey::NAME)?;
         if self.certificates.contains_key(&name) {
-            return Err(SecretsError::Taken(name));
+            return Err(SecretsError::NameInUse(name));
         }
-        let previous = self.issuer.replace(intermediate);
-        Ok(previous != self.issuer)
+        let previous = self.intermediate_ca.replace(intermediate);
+        Ok(previous != self.intermediate_ca)
     }
 
     /// Returns the fleet's ACME account, which exists once the fleet has contacted an ACME CA.
@@ -238,7 +238,7 @@ impl Secrets {
     pub fn put_acme(&mut self, account: AcmeAccount) -> Result<bool, SecretsError> {
         let name = CertificateName::new(AcmeAccount::NAME)?;
         if self.certificates.contains_key(&name) {
-            return Err(SecretsError::Taken(name));
+            return Err(SecretsError::NameInUse(name));
         }
         let previous = self.acme.replace(account);
         Ok(previous != self.acme)
@@ -256,7 +256,7 @@ impl Secrets {
 }
 
 /// Reduces a JSON error to its category and position, because serde's message may quote a private key.
-fn at(error: &serde_json::Error) -> SecretsError {
+fn redact_error(error: &serde_json::Error) -> SecretsError {
     let category = match error.classify() {
         serde_json::error::Category::Data => "unexpected value",
         serde_json::error::Category::Eof => "unexpected end of input",
@@ -274,30 +274,30 @@ fn at(error: &serde_json::Error) -> SecretsError {
 /// PEM is avoided on purpose: older agents treat this entry as a TLS certificate, and would write any PEM to a file
 /// that HAProxy can read.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct IssuerKey {
+pub struct IntermediateCaKey {
     pub certificate: String,
     /// The private key, in PKCS #8 format.
     pub key: Confidential,
 }
 
 #[derive(Serialize, Deserialize)]
-struct Text<T> {
-    issuer: Parts<T>,
+struct StoredEntry<T> {
+    issuer: StoredKeyPair<T>,
 }
 
 #[derive(Serialize, Deserialize)]
-struct Parts<T> {
+struct StoredKeyPair<T> {
     certificate: T,
     key: T,
 }
 
-impl IssuerKey {
+impl IntermediateCaKey {
     /// The name under which the entry is stored among the certificates.
     pub const NAME: &str = "@issuer";
 
     /// Parses the output of [`Self::encode`]. Returns `None` for any other text.
     fn parse(text: &str) -> Option<Self> {
-        let Text { issuer } = serde_json::from_str::<Text<String>>(text).ok()?;
+        let StoredEntry { issuer } = serde_json::from_str::<StoredEntry<String>>(text).ok()?;
         Some(Self {
             certificate: issuer.certificate,
             key: Confidential::new(issuer.key),
@@ -305,9 +305,9 @@ impl IssuerKey {
     }
 
     /// Returns the stored form.
-    fn text(&self) -> Confidential {
-        let entry = Text {
-            issuer: Parts {
+    fn encode(&self) -> Confidential {
+        let entry = StoredEntry {
+            issuer: StoredKeyPair {
                 certificate: self.certificate.as_str(),
                 key: self.key.expose(),
             },

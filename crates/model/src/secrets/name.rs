@@ -9,13 +9,13 @@ const MAX_LEN: usize = 128;
 /// The extensions of files that HAProxy automatically loads next to a certificate (Configuration Manual, section 5.1,
 /// `crt`, and section 3.1, `ssl-load-extra-files`). A certificate with such a name would be mistaken for part of
 /// another one.
-const COMPANIONS: [&str; 4] = [".issuer", ".key", ".ocsp", ".sctl"];
+const RESERVED_EXTENSIONS: [&str; 4] = [".issuer", ".key", ".ocsp", ".sctl"];
 
 /// The error returned for an invalid [`CertificateName`].
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error(
     "{found:?} is not a valid certificate name: use 1 to {MAX_LEN} characters from A-Z, a-z, 0-9, \
-     '-', '_', '.', '@' and '+', without a leading '.' or an extension that HAProxy reserves ({})", COMPANIONS.join(", ")
+     '-', '_', '.', '@' and '+', without a leading '.' or an extension that HAProxy reserves ({})", RESERVED_EXTENSIONS.join(", ")
 )]
 pub struct CertificateNameError {
     found: String,
@@ -33,7 +33,7 @@ impl CertificateName {
     /// Fails if `text` is empty, is too long, or has an invalid character or a reserved extension.
     pub fn new(text: impl Into<String>) -> Result<Self, CertificateNameError> {
         let text = text.into();
-        let is_reserved = COMPANIONS.iter().any(|extension| text.ends_with(extension));
+        let is_reserved = RESERVED_EXTENSIONS.iter().any(|extension| text.ends_with(extension));
         let is_valid = (1..=MAX_LEN).contains(&text.len())
             && !text.starts_with('.')
             && !is_reserved

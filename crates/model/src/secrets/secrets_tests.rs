@@ -6,7 +6,7 @@ fn name(text: &str) -> CertificateName {
     CertificateName::new(text).unwrap()
 }
 
-fn one() -> Secrets {
+fn with_one_certificate() -> Secrets {
     let mut secrets = Secrets::default();
     secrets
         .put(name("www.pem"), Confidential::new(KEY))
@@ -16,7 +16,7 @@ fn one() -> Secrets {
 
 #[test]
 fn body_round_trips() {
-    let secrets = one();
+    let secrets = with_one_certificate();
     let body = secrets.body();
     assert!(
         body.starts_with(r#"{"version":1,"certificates":{"www.pem":{"pem":"#),
@@ -28,7 +28,7 @@ fn body_round_trips() {
 
 #[test]
 fn access_key_round_trips_and_is_not_a_certificate() {
-    let mut secrets = one();
+    let mut secrets = with_one_certificate();
     let key = AccessKey {
         secret: Confidential::new("c2VjcmV0IG9mIGEgcHJvZ3JhbQ"),
         certificate: "-----BEGIN CERTIFICATE-----".to_owned(),
@@ -42,37 +42,37 @@ fn access_key_round_trips_and_is_not_a_certificate() {
     assert_eq!(parsed.iter().count(), 1);
     assert!(!format!("{parsed:?}").contains("c2V"));
     let result = secrets.put_access_key(name("www.pem"), key);
-    assert_eq!(result, Err(SecretsError::Taken(name("www.pem"))));
+    assert_eq!(result, Err(SecretsError::NameInUse(name("www.pem"))));
     assert!(secrets.remove_access_key(&id));
 }
 
 #[test]
 fn intermediate_ca_key_is_not_a_certificate_or_pem() {
-    let mut secrets = one();
-    let intermediate = IssuerKey {
+    let mut secrets = with_one_certificate();
+    let intermediate = IntermediateCaKey {
         certificate: "Y2VydGlmaWNhdGU=".to_owned(),
         key: Confidential::new("a2V5IG9mIHRoZSBpc3N1ZXI="),
     };
-    assert_eq!(secrets.put_issuer(intermediate.clone()), Ok(true));
-    assert_eq!(secrets.put_issuer(intermediate.clone()), Ok(false));
+    assert_eq!(secrets.put_intermediate_ca(intermediate.clone()), Ok(true));
+    assert_eq!(secrets.put_intermediate_ca(intermediate.clone()), Ok(false));
     let parsed = Secrets::parse(&secrets.body()).unwrap();
-    assert_eq!((&parsed, parsed.issuer()), (&secrets, Some(&intermediate)));
+    assert_eq!((&parsed, parsed.intermediate_ca()), (&secrets, Some(&intermediate)));
     assert_eq!(parsed.iter().count(), 1);
     assert!(!format!("{parsed:?}").contains("a2V5"));
-    assert!(!intermediate.text().expose().contains("-----"));
+    assert!(!intermediate.encode().expose().contains("-----"));
     let reserved = name("@issuer");
     let result = secrets.put(reserved.clone(), Confidential::new(KEY));
-    assert_eq!(result, Err(SecretsError::Taken(reserved.clone())));
-    let mut other = one();
+    assert_eq!(result, Err(SecretsError::NameInUse(reserved.clone())));
+    let mut other = with_one_certificate();
     other.put(reserved.clone(), Confidential::new(KEY)).unwrap();
-    assert_eq!(other.put_issuer(intermediate), Err(SecretsError::Taken(reserved)));
+    assert_eq!(other.put_intermediate_ca(intermediate), Err(SecretsError::NameInUse(reserved)));
     assert_eq!(Secrets::parse(&other.body()).unwrap(), other);
 }
 
 #[test]
 fn acme_account_round_trips_and_hides_keys() {
-    let mut secrets = one();
-    let registration = AcmeIssuer {
+    let mut secrets = with_one_certificate();
+    let registration = AcmeRegistration {
         account: Some("https://issuer.example/account/1".to_owned()),
         binding: Some(AccountBinding {
             key_id: "customer".to_owned(),
@@ -80,13 +80,13 @@ fn acme_account_round_trips_and_hides_keys() {
         }),
         former_key: Some(Confidential::new("Zm9ybWVyIGtleQ")),
     };
-    let issued = Issued {
+    let issued = IssuanceRecord {
         directory: "https://issuer.example/directory".to_owned(),
         sha256: "00".repeat(32),
         is_exposed: true,
         is_wanted: true,
     };
-    let replaced = Replaced {
+    let replaced = PendingRevocation {
         name: "www.pem".to_owned(),
         directory: issued.directory.clone(),
         certificate: "Y2VydGlmaWNhdGU".to_owned(),
@@ -95,7 +95,7 @@ fn acme_account_round_trips_and_hides_keys() {
     let account = AcmeAccount {
         key: Confidential::new("a2V5IG9mIHRoZSBhY2NvdW50"),
         thumbprint: "thumb".to_owned(),
-        issuers: [(issued.directory.clone(), registration)].into(),
+        registrations: [(issued.directory.clone(), registration)].into(),
         issued: [(name("www.pem"), issued)].into(),
         to_revoke: [("01".repeat(32), replaced)].into(),
     };
@@ -112,12 +112,12 @@ fn acme_account_round_trips_and_hides_keys() {
         "{debug}"
     );
     let result = secrets.put(name("@acme"), Confidential::new(KEY));
-    assert_eq!(result, Err(SecretsError::Taken(name("@acme"))));
+    assert_eq!(result, Err(SecretsError::NameInUse(name("@acme"))));
 }
 
 #[test]
 fn put_and_remove_report_changes() {
-    let mut secrets = one();
+    let mut secrets = with_one_certificate();
     let mut put_pem = |text: &str| {
         secrets
             .put(name("www.pem"), Confidential::new(text))
@@ -149,7 +149,7 @@ fn parse_error_never_quotes_body() {
 
 #[test]
 fn debug_output_hides_keys() {
-    let debug = format!("{:?} {:#?}", one(), one());
+    let debug = format!("{:?} {:#?}", with_one_certificate(), with_one_certificate());
     assert!(
         debug.contains("www.pem") && debug.contains("bytes"),
         "{debug}"
@@ -175,7 +175,7 @@ fn certificate_name_must_be_a_plain_file_name() {
 
 #[test]
 fn size_and_count_limits_are_enforced() {
-    let mut secrets = one();
+    let mut secrets = with_one_certificate();
     let long = "x".repeat(MAX_PEM_BYTES + 1);
     let error = secrets.put(name("a"), Confidential::new(long)).unwrap_err();
     assert!(matches!(error, SecretsError::TooLong { .. }));
@@ -184,6 +184,6 @@ fn size_and_count_limits_are_enforced() {
         secrets.put(name(&number.to_string()), pem).unwrap();
     }
     let error = secrets.put(name("a"), Confidential::new("x"));
-    assert_eq!(error, Err(SecretsError::TooMany));
+    assert_eq!(error, Err(SecretsError::TooManyCertificates));
     assert_eq!(secrets.put(name("1"), Confidential::new("y")), Ok(true));
 }

@@ -63,7 +63,7 @@ pub struct PasswordHashError;
 
 impl PasswordHash {
     /// The prefixes of the schemes that crypt(3) supports on Linux: SHA-512, SHA-256, bcrypt and yescrypt.
-    const KINDS: [&'static str; 6] = ["$6$", "$5$", "$2b$", "$2a$", "$2y$", "$y$"];
+    const SCHEME_PREFIXES: [&'static str; 6] = ["$6$", "$5$", "$2b$", "$2a$", "$2y$", "$y$"];
 
     pub fn as_str(&self) -> &str {
         &self.0
@@ -82,7 +82,7 @@ impl TryFrom<String> for PasswordHash {
     fn try_from(text: String) -> Result<Self, PasswordHashError> {
         let is_hash_char = |c: char| c.is_ascii_alphanumeric() || "$./=,".contains(c);
         let parts = text.split('$').filter(|part| !part.is_empty());
-        let is_hash = Self::KINDS.iter().any(|prefix| text.starts_with(prefix))
+        let is_hash = Self::SCHEME_PREFIXES.iter().any(|prefix| text.starts_with(prefix))
             && parts.count() >= 3
             && text.len() <= 256
             && text.chars().all(is_hash_char);
@@ -126,9 +126,9 @@ pub struct RateLimit {
 
 impl RateLimit {
     /// The maximum number of rate limits per frontend, because HAProxy tracks three stick counters per request.
-    pub const MOST: usize = 3;
+    pub const MAX_PER_FRONTEND: usize = 3;
     /// The minimum `per` for `scope: fleet`.
-    pub const SHORTEST_OF_FLEET: Duration = Duration::from_secs(10);
+    pub const MIN_FLEET_PERIOD: Duration = Duration::from_secs(10);
 }
 
 /// The scope of a rate limit's counters.

@@ -6,7 +6,7 @@ use schemars::JsonSchema;
 use serde::{Deserialize, Deserializer, Serialize, de};
 
 use super::Spec;
-use crate::TextError;
+use crate::ParseValueError;
 
 /// A virtual IP (VIP) in the nodes' own network, or an AWS Elastic IP. One node holds it at a time, and it fails over when that
 /// node is drained or fails.
@@ -32,7 +32,7 @@ pub struct MovingAddress {
 
 impl MovingAddress {
     /// The maximum number of VIPs. A node reports those that it holds in a single gossip message.
-    pub const MOST: usize = 12;
+    pub const MAX_VIPS: usize = 12;
 
     /// Returns the VIP and its VRRP virtual router ID, or `None` for an Elastic IP. Validation rejects the ID 0.
     pub fn virtual_router(&self) -> Option<(IpAddr, u8)> {
@@ -62,6 +62,6 @@ impl Spec {
 fn deserialize_ip<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Option<IpAddr>, D::Error> {
     let text = String::deserialize(deserializer)?;
     let reason = "is not an IP address: use one without a prefix length or port, such as 192.0.2.10 or 2001:db8::10";
-    let ip = text.parse().map_err(|_| TextError::new(&text, reason));
+    let ip = text.parse().map_err(|_| ParseValueError::new(&text, reason));
     ip.map(Some).map_err(de::Error::custom)
 }

@@ -72,7 +72,7 @@ impl Backend {
     ];
 
     /// The algorithms that choose a server by hashing.
-    pub const HASHES: [&'static str; 6] =
+    pub const HASH_ALGORITHMS: [&'static str; 6] =
         ["source", "uri", "url_param", "hdr", "rdp-cookie", "hash"];
 
     /// Creates a backend with default settings and no servers.
@@ -100,9 +100,9 @@ impl Backend {
     }
 
     /// Returns whether the backend chooses servers by hashing the client address or part of the request.
-    pub fn hashes(&self) -> bool {
+    pub fn uses_hashing(&self) -> bool {
         let algorithm = self.balance.split([' ', '(']).next().unwrap_or_default();
-        Self::HASHES.contains(&algorithm)
+        Self::HASH_ALGORITHMS.contains(&algorithm)
     }
 
     /// Returns whether the backend uses consistent hashing, which keeps a client on its server on all load balancers
@@ -165,7 +165,7 @@ pub struct HealthCheck {
     /// The request method (type `http`). Defaults to `GET`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub method: Option<String>,
-    /// The `Host` header (type `http`), or the `EHLO` name (type `smtp`).
+    /// The `FailoverHost` header (type `http`), or the `EHLO` name (type `smtp`).
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub host: Option<String>,
     /// The database user (types `pgsql` and `mysql`). Defaults to `haproxy` for `pgsql`.
@@ -214,7 +214,7 @@ impl HealthCheck {
 pub struct Cookie {
     /// The cookie's name.
     pub name: String,
-    /// Whether the cookie is sent only over TLS (`Secure`).
+    /// Whether the cookie is sent only over TLS (`HttpsTrust`).
     #[serde(default)]
     pub secure: bool,
     /// Whether the cookie is hidden from scripts (`HttpOnly`).

@@ -70,7 +70,7 @@ impl Spec {
     /// Returns the provider and zone for the DNS-01 challenges of `order`: its own `zone`, or else the most specific
     /// zone in `dns.records` that contains its first name. Returns `None` if there is no such zone, or the order uses
     /// HTTP-01.
-    pub fn zone_of<'a>(
+    pub fn challenge_zone<'a>(
         &'a self,
         order: &'a CertificateOrder,
     ) -> Option<(&'a DnsProvider, &'a str)> {

@@ -8,7 +8,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::revision::Digest;
 
-const PRIVATE_KEY_FAULT: &str = "the file contains a private key, which anyone who can read the spec would see: upload it with \
+const PRIVATE_KEY_MESSAGE: &str = "the file contains a private key, which anyone who can read the spec would see: upload it with \
      `hafleet certificate put` instead";
 
 /// A file's inline content, or a reference to its content.
@@ -48,7 +48,7 @@ impl SpecFile {
     }
 
     /// Returns the digest of the content if it is stored as an attachment.
-    pub fn kept(&self) -> Option<Digest> {
+    pub fn attachment_digest(&self) -> Option<Digest> {
         match self {
             Self::Text(_) => None,
             Self::Kept(file) => file.sha256,
@@ -56,7 +56,7 @@ impl SpecFile {
     }
 
     /// Returns a message if `name` is not a plain file name with an extension. This prevents path traversal.
-    pub fn fault_of_name(name: &str) -> Option<String> {
+    pub fn name_error(name: &str) -> Option<String> {
         let is_allowed = |c: char| c.is_ascii_alphanumeric() || "._-".contains(c);
         let starts_alphanumeric = name.starts_with(|c: char| c.is_ascii_alphanumeric());
         let is_valid = starts_alphanumeric
@@ -74,7 +74,7 @@ impl SpecFile {
     }
 
     /// Returns a message if `content` is too large, is binary, or contains a private key.
-    pub fn fault_of_content(content: &str) -> Option<String> {
+    pub fn content_error(content: &str) -> Option<String> {
         if content.len() > Self::MAX_BYTES {
             return Some(format!(
                 "the file is too large: {} bytes exceeds the limit of {}",
@@ -87,11 +87,11 @@ impl SpecFile {
         }
         let is_key = |line: &str| line.starts_with("-----BEGIN ") && line.contains("PRIVATE KEY");
         let has_key = content.contains("PRIVATE KEY") && content.lines().any(is_key);
-        has_key.then(|| PRIVATE_KEY_FAULT.to_owned())
+        has_key.then(|| PRIVATE_KEY_MESSAGE.to_owned())
     }
 
     /// Returns a message if `content` has both PEM boundaries of a private key anywhere, such as in a JSON string.
-    pub(super) fn embedded_key_fault(content: &str) -> Option<&'static str> {
+    pub(super) fn embedded_key_error(content: &str) -> Option<&'static str> {
         let has_boundary = |boundary: &str| {
             let mut labels = content.split(boundary).skip(1);
             labels.any(|rest| {
@@ -99,7 +99,7 @@ impl SpecFile {
                 label.is_some_and(|(label, _)| label.ends_with("PRIVATE KEY"))
             })
         };
-        (has_boundary("-----BEGIN ") && has_boundary("-----END ")).then_some(PRIVATE_KEY_FAULT)
+        (has_boundary("-----BEGIN ") && has_boundary("-----END ")).then_some(PRIVATE_KEY_MESSAGE)
     }
 }
 
@@ -130,22 +130,22 @@ mod tests {
     #[test]
     fn file_name_rejects_path_traversal() {
         for name in ["countries.map", "limits.lua", "503.http", "a_b-c.0.lst"] {
-            assert_eq!(SpecFile::fault_of_name(name), None);
+            assert_eq!(SpecFile::name_error(name), None);
         }
         for name in [
             "", "..", ".map", "../a.map", "a/b.map", "a b.map", "app", "a.", "ä.map",
         ] {
-            assert!(SpecFile::fault_of_name(name).is_some(), "{name:?}");
+            assert!(SpecFile::name_error(name).is_some(), "{name:?}");
         }
     }
 
     #[test]
     fn private_key_is_rejected_with_hint() {
         let key = "-----BEGIN EC PRIVATE KEY-----\nx\n-----END EC PRIVATE KEY-----\n";
-        let message = SpecFile::fault_of_content(key).unwrap_or_default();
+        let message = SpecFile::content_error(key).unwrap_or_default();
         assert!(message.contains("hafleet certificate put"), "{message}");
         assert_eq!(
-            SpecFile::fault_of_content("-----BEGIN CERTIFICATE-----\n"),
+            SpecFile::content_error("-----BEGIN CERTIFICATE-----\n"),
             None
         );
     }

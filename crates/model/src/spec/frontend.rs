@@ -11,7 +11,7 @@ use super::{
     Access, Compression, Cors, ErrorPages, Forwarded, Headers, Hsts, Mode, RateLimit, Redirect,
     RequestLog, Route, Timeouts, switch,
 };
-use crate::TextError;
+use crate::ParseValueError;
 
 crate::serde_as_text!(BindAddress);
 
@@ -173,14 +173,14 @@ impl fmt::Display for BindAddress {
 }
 
 impl FromStr for BindAddress {
-    type Err = TextError;
+    type Err = ParseValueError;
 
-    fn from_str(text: &str) -> Result<Self, TextError> {
+    fn from_str(text: &str) -> Result<Self, ParseValueError> {
         match text {
             "*" => Ok(Self::Any),
             "node" => Ok(Self::Node),
             _ => text.parse().map(Self::Ip).map_err(|_| {
-                TextError::new(
+                ParseValueError::new(
                     text,
                     "is not a bind address: use *, node, or an IPv4 or IPv6 address",
                 )

@@ -102,7 +102,7 @@ pub struct Timeouts {
 
 impl Timeouts {
     /// Returns the timeouts that are set, each with its HAProxy keyword.
-    pub fn given(&self) -> impl Iterator<Item = (&'static str, TimeSpan)> {
+    pub fn configured(&self) -> impl Iterator<Item = (&'static str, TimeSpan)> {
         [
             ("connect", self.connect),
             ("client", self.client),

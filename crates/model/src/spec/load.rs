@@ -7,9 +7,9 @@ use serde_json::Value;
 use serde_saphyr::Spanned;
 use serde_saphyr::budget::{Budget, BudgetBreach};
 
-use super::finding::{Finding, Findings};
-use super::located::{Node, Positions};
-use super::{Spec, faults, notation, validate};
+use super::diagnostic::{Diagnostic, Diagnostics};
+use super::positions::{Node, Positions};
+use super::{Spec, schema_errors, syntax_errors, validate};
 
 /// The maximum size of a spec's text.
 pub const MAX_SPEC_BYTES: usize = 16 * 1024 * 1024;
@@ -25,7 +25,7 @@ const MAX_DEPTH: usize = 64;
 const MAX_EXPANDED_BYTES: usize = 64 * 1024 * 1024;
 
 /// An allowance for the parser's stream and document events.
-const EVENTS_AROUND: usize = 8;
+const FRAMING_EVENTS: usize = 8;
 
 /// A valid spec together with its source text, which is used to locate diagnostics.
 #[derive(Debug, Clone)]
@@ -33,7 +33,7 @@ pub struct LoadedSpec {
     pub spec: Spec,
     pub(super) text: Arc<str>,
     /// An upper bound on the number of YAML nodes in `text`.
-    pub(super) values: usize,
+    pub(super) value_count: usize,
     pub(super) positions: OnceLock<Positions>,
 }
 
@@ -43,16 +43,16 @@ impl LoadedSpec {
     }
 
     /// Adds the line and column to a diagnostic from a later stage, such as template rendering or HAProxy's check.
-    pub fn locate(&self, diagnostic: Finding) -> Finding {
-        let positions = self.positions.get_or_init(|| positions(&self.text));
+    pub fn locate(&self, diagnostic: Diagnostic) -> Diagnostic {
+        let positions = self.positions.get_or_init(|| index_positions(&self.text));
         positions.locate(diagnostic)
     }
 }
 
 /// Indexes the source positions in `text`. This costs as much as loading the spec and is rarely needed, so it is done
 /// lazily.
-fn positions(text: &str) -> Positions {
-    parse(text, MAX_SPEC_VALUES)
+fn index_positions(text: &str) -> Positions {
+    parse_with_positions(text, MAX_SPEC_VALUES)
         .map_or_else(|_| Positions::default(), |root| root.value.positions())
 }
 
@@ -60,29 +60,29 @@ fn positions(text: &str) -> Positions {
 ///
 /// # Errors
 /// Returns the errors with their locations. A syntax error stops parsing, so it is reported alone.
-pub fn load(text: &str) -> Result<LoadedSpec, Findings> {
+pub fn load(text: &str) -> Result<LoadedSpec, Diagnostics> {
     if text.len() > MAX_SPEC_BYTES {
         let message = format!(
             "the spec is too large: {} bytes exceeds the limit of {MAX_SPEC_BYTES}; move long texts to `files`",
             text.len()
         );
-        return Err(Finding::new("", message).into());
+        return Err(Diagnostic::new("", message).into());
     }
-    let value = read(text, MAX_SPEC_VALUES).map_err(|errors| pasted(text).unwrap_or(errors))?;
-    let values = count(&value);
+    let value = parse_yaml(text, MAX_SPEC_VALUES).map_err(|errors| paste_artifact(text).unwrap_or(errors))?;
+    let values = count_values(&value);
     if !value.is_object() {
         let message = "expected a mapping with `version: 1` and sections such as `frontends` and `backends`";
-        return Err(Finding {
+        return Err(Diagnostic {
             line: Some(1),
-            ..Finding::new("", message)
+            ..Diagnostic::new("", message)
         }
         .into());
     }
     let spec: Spec = match serde_path_to_error::deserialize(value) {
         Ok(spec) => spec,
         Err(error) => {
-            let root = parse(text, MAX_SPEC_VALUES)?.value;
-            return Err(pasted(text).unwrap_or_else(|| Findings(faults::all(&root, error))));
+            let root = parse_with_positions(text, MAX_SPEC_VALUES)?.value;
+            return Err(paste_artifact(text).unwrap_or_else(|| Diagnostics(schema_errors::collect_errors(&root, error))));
         }
     };
     let diagnostics = validate::validate(&spec);
@@ -90,19 +90,19 @@ pub fn load(text: &str) -> Result<LoadedSpec, Findings> {
         return Ok(LoadedSpec {
             spec,
             text: text.into(),
-            values,
+            value_count: values,
             positions: OnceLock::new(),
         });
     }
-    let positions = positions(text);
+    let positions = index_positions(text);
     let diagnostics = diagnostics.into_iter();
-    Err(Findings::truncated(
+    Err(Diagnostics::truncated(
         diagnostics.map(|diagnostic| positions.locate(diagnostic)),
     ))
 }
 
 /// Looks for copy-and-paste artifacts in a text that failed to parse: Markdown code fences and no-break spaces.
-fn pasted(text: &str) -> Option<Findings> {
+fn paste_artifact(text: &str) -> Option<Diagnostics> {
     // The regular, narrow and figure no-break spaces (Unicode category Zs).
     const NO_BREAK: [char; 3] = ['\u{a0}', '\u{202f}', '\u{2007}'];
     let mut lines = text.lines().zip(1..);
@@ -127,9 +127,9 @@ fn pasted(text: &str) -> Option<Findings> {
         Some((number, message))
     });
     let (line, message) = artifact?;
-    let diagnostic = Finding {
+    let diagnostic = Diagnostic {
         line: Some(line),
-        ..Finding::new("", message)
+        ..Diagnostic::new("", message)
     };
     Some(diagnostic.into())
 }
@@ -140,12 +140,12 @@ fn pasted(text: &str) -> Option<Findings> {
 ///
 /// # Errors
 /// Returns the first syntax error or exceeded limit.
-pub fn read(text: &str, max_values: usize) -> Result<Value, Findings> {
+pub fn parse_yaml(text: &str, max_values: usize) -> Result<Value, Diagnostics> {
     // Tracking positions doubles the parsing time, so it is done only after an error.
     deserialize(text, budget(max_values)).or_else(|error| {
         match exceeded_limit(&error, max_values) {
-            Some(_) => Err(finding(&error, max_values).into()),
-            None => Ok(parse(text, max_values)?.value.to_value()),
+            Some(_) => Err(syntax_diagnostic(&error, max_values).into()),
+            None => Ok(parse_with_positions(text, max_values)?.value.to_value()),
         }
     })
 }
@@ -161,23 +161,23 @@ pub fn needs_unlimited_aliases(text: &str) -> bool {
 }
 
 /// Counts the YAML nodes in `value`, including keys and `value` itself.
-pub(super) fn count(value: &Value) -> usize {
+pub(super) fn count_values(value: &Value) -> usize {
     match value {
-        Value::Array(items) => 1 + items.iter().map(count).sum::<usize>(),
-        Value::Object(fields) => 1 + fields.values().map(|field| 1 + count(field)).sum::<usize>(),
+        Value::Array(items) => 1 + items.iter().map(count_values).sum::<usize>(),
+        Value::Object(fields) => 1 + fields.values().map(|field| 1 + count_values(field)).sum::<usize>(),
         _ => 1,
     }
 }
 
-fn parse(text: &str, max_values: usize) -> Result<Spanned<Node>, Findings> {
-    deserialize(text, budget(max_values)).map_err(|error| finding(&error, max_values).into())
+fn parse_with_positions(text: &str, max_values: usize) -> Result<Spanned<Node>, Diagnostics> {
+    deserialize(text, budget(max_values)).map_err(|error| syntax_diagnostic(&error, max_values).into())
 }
 
 /// Returns the parser's limits. Aliases need none of their own, because everything that they expand to is counted.
 fn budget(max_values: usize) -> Budget {
     let mut budget = Budget::default();
     budget.max_nodes = max_values;
-    budget.max_events = 3 * max_values + EVENTS_AROUND;
+    budget.max_events = 3 * max_values + FRAMING_EVENTS;
     budget.max_depth = MAX_DEPTH;
     budget.max_total_scalar_bytes = MAX_EXPANDED_BYTES;
     budget.max_aliases = max_values;
@@ -201,14 +201,14 @@ fn deserialize<T: DeserializeOwned>(
     serde_saphyr::from_str_with_options(text, options).map_err(Box::new)
 }
 
-fn finding(error: &serde_saphyr::Error, max_values: usize) -> Finding {
+fn syntax_diagnostic(error: &serde_saphyr::Error, max_values: usize) -> Diagnostic {
     let position = error.location();
-    Finding {
+    Diagnostic {
         path: String::new(),
         line: position.map(|position| position.line()),
         column: position.map(|position| position.column()),
         message: exceeded_limit(error, max_values)
-            .unwrap_or_else(|| notation::plain(first_sentence(&error.to_string()))),
+            .unwrap_or_else(|| syntax_errors::explain(bare_message(&error.to_string()))),
     }
 }
 
@@ -251,7 +251,7 @@ fn exceeded_limit(error: &serde_saphyr::Error, max_values: usize) -> Option<Stri
 }
 
 /// Strips the position and configuration hints from a parser message.
-fn first_sentence(text: &str) -> String {
+fn bare_message(text: &str) -> String {
     let line = text
         .lines()
         .next()

@@ -119,7 +119,7 @@ impl Protocol {
     }
 
     /// Parses an AWS protocol name, ignoring case.
-    pub fn read(text: &str) -> Option<Self> {
+    pub fn parse(text: &str) -> Option<Self> {
         let mut all = Self::ALL.into_iter();
         all.find(|protocol| protocol.as_str().eq_ignore_ascii_case(text))
     }
@@ -185,7 +185,7 @@ pub struct InstanceCheck {
 
 impl InstanceCheck {
     /// Returns the AWS default health check for instances that listen on `port`.
-    pub fn of_port(port: u16) -> Self {
+    pub fn default_for_port(port: u16) -> Self {
         Self {
             target: format!("TCP:{port}"),
             interval: 30,
@@ -198,7 +198,7 @@ impl InstanceCheck {
     /// Parses the target into its protocol, port and path. Returns `None` if it is malformed.
     pub fn target(&self) -> Option<(Protocol, u16, Option<&str>)> {
         let (protocol, rest) = self.target.split_once(':')?;
-        let protocol = Protocol::read(protocol)?;
+        let protocol = Protocol::parse(protocol)?;
         let path_start = rest.find('/').unwrap_or(rest.len());
         let (port, path) = rest.split_at(path_start);
         let path = Some(path).filter(|path| !path.is_empty());
@@ -234,7 +234,7 @@ impl Policy {
     pub const REFERENCE: &'static str = "Reference-Security-Policy";
 
     /// Returns a policy that refers to the predefined security policy `name`.
-    pub fn of_aws(name: &str) -> Self {
+    pub fn predefined(name: &str) -> Self {
         Self {
             name: name.to_owned(),
             policy_type: Self::SSL_NEGOTIATION.to_owned(),
@@ -316,13 +316,13 @@ impl Attributes {
 
 impl LoadBalancer {
     /// Returns the health check, applying the default.
-    pub fn check(&self) -> InstanceCheck {
+    pub fn effective_health_check(&self) -> InstanceCheck {
         let port = self
             .listeners
             .first()
             .map_or(80, |first| first.instance_port);
         let check = self.health_check.clone();
-        check.unwrap_or_else(|| InstanceCheck::of_port(port))
+        check.unwrap_or_else(|| InstanceCheck::default_for_port(port))
     }
 
     pub fn policy(&self, name: &str) -> Option<&Policy> {
@@ -330,14 +330,14 @@ impl LoadBalancer {
     }
 
     /// Returns the policy that selects the TLS versions and ciphers of `listener`, if any.
-    pub fn security(&self, listener: &Listener) -> Option<&Policy> {
+    pub fn security_policy(&self, listener: &Listener) -> Option<&Policy> {
         let policies = listener.policies.iter();
         let mut policies = policies.filter_map(|name| self.policy(name));
         policies.find(|policy| policy.policy_type == Policy::SSL_NEGOTIATION)
     }
 
     /// Returns whether a discovered instance is excluded, individually or through its zone or subnet.
-    pub fn leaves_out(&self, instance: &Endpoint) -> bool {
+    pub fn excludes(&self, instance: &Endpoint) -> bool {
         let zone = instance.zone.as_ref();
         // Discovery reports instances in excluded subnets with weight 0.
         let is_subnet_excluded = !self.except_subnets.is_empty() && instance.weight == 0;
@@ -347,25 +347,25 @@ impl LoadBalancer {
     }
 
     /// Returns the name of the backend for the listener on `port`.
-    pub fn backend(&self, port: u16) -> String {
+    pub fn backend_name(&self, port: u16) -> String {
         format!("elb-{}-{port}", self.name)
     }
 
     /// Returns the load balancer's DNS name, if the spec publishes a wildcard record.
     pub fn dns_name(&self, spec: &super::Spec) -> Option<String> {
-        let (_, domain) = wildcard(spec)?;
+        let (_, domain) = wildcard_record(spec)?;
         Some(format!("{}.{domain}", self.name).to_ascii_lowercase())
     }
 
     /// Returns the Route 53 zone ID of the wildcard record, if the spec identifies the zone by ID.
     pub fn zone_id<'s>(&self, spec: &'s super::Spec) -> Option<&'s str> {
-        let (record, _) = wildcard(spec)?;
+        let (record, _) = wildcard_record(spec)?;
         record.provider.zone_id(&record.zone)
     }
 }
 
 /// Returns the first wildcard record and its domain, under which load balancers get their DNS names.
-fn wildcard(spec: &super::Spec) -> Option<(&super::PublishedName, &str)> {
+fn wildcard_record(spec: &super::Spec) -> Option<(&super::PublishedName, &str)> {
     let mut records = spec.dns.records.iter();
     records.find_map(|record| {
         let domain = record.name.strip_prefix("*.")?;
@@ -405,7 +405,7 @@ impl AccessLog {
     }
 
     /// Returns the period that one log file covers, in seconds.
-    pub fn seconds(&self) -> i64 {
+    pub fn interval_secs(&self) -> i64 {
         match self.interval {
             5 => 300,
             _ => 3600,
@@ -426,7 +426,7 @@ pub enum Instance<'a> {
 
 impl<'a> Instance<'a> {
     /// Classifies `text`. Returns `None` if it is not a valid instance.
-    pub fn read(text: &'a str) -> Option<Self> {
+    pub fn parse(text: &'a str) -> Option<Self> {
         if let Some(id) = text.strip_prefix("i-")
             && id.len() >= 8
             && id.bytes().all(|byte| byte.is_ascii_hexdigit())
@@ -449,7 +449,7 @@ impl<'a> Instance<'a> {
 }
 
 /// Returns whether `text` is a cookie name that needs no quoting in HAProxy's configuration.
-pub fn is_cookie(text: &str) -> bool {
+pub fn is_valid_cookie_name(text: &str) -> bool {
     let allowed = |c: char| c.is_ascii_alphanumeric() || "-_.".contains(c);
     (1..=128).contains(&text.len()) && text.chars().all(allowed)
 }

@@ -19,12 +19,12 @@ backends:
       - {name: b1, address: server.example.com, port: 9002, weight: 10}
 ";
 
-fn findings(text: &str) -> Vec<Finding> {
+fn errors(text: &str) -> Vec<Diagnostic> {
     load(text).expect_err("the spec should be rejected").0
 }
 
-fn only(text: &str) -> Finding {
-    let mut diagnostics = findings(text);
+fn single_error(text: &str) -> Diagnostic {
+    let mut diagnostics = errors(text);
     assert_eq!(diagnostics.len(), 1, "{diagnostics:?}");
     diagnostics.remove(0)
 }
@@ -49,7 +49,7 @@ fn json_is_accepted() {
 
 #[test]
 fn unknown_field_has_location_and_suggestion() {
-    let error = only(&SMALL.replace("weight: 10", "wieght: 10"));
+    let error = single_error(&SMALL.replace("weight: 10", "wieght: 10"));
     assert_eq!(error.line, Some(16));
     assert!(
         error.path.starts_with("backends[1].servers[0]"),
@@ -63,7 +63,7 @@ fn unknown_field_has_location_and_suggestion() {
 
 #[test]
 fn type_error_names_actual_and_expected() {
-    let error = only(&SMALL.replace("port: 9002", "port: http"));
+    let error = single_error(&SMALL.replace("port: 9002", "port: http"));
     assert_eq!(
         (error.line, error.path.as_str()),
         (Some(16), "backends[1].servers[0].port")
@@ -78,18 +78,18 @@ fn type_error_names_actual_and_expected() {
         ("cors: true", "a mapping"),
     ] {
         let text = format!("version: 1\nfrontends: [{{name: a, binds: [], {value}}}]\n");
-        let error = only(&text);
+        let error = single_error(&text);
         assert!(error.message.contains(expected), "{error}");
     }
-    let error = only(&SMALL.replace("port: 9002", "port: 70000"));
+    let error = single_error(&SMALL.replace("port: 9002", "port: 70000"));
     assert!(error.message.contains("70000"), "{error}");
 }
 
 #[test]
 fn syntax_error_has_line() {
-    let error = only("version: 1\nfrontends: [\n");
+    let error = single_error("version: 1\nfrontends: [\n");
     assert!(error.line.is_some_and(|line| line >= 2), "{error}");
-    let error = only("version: 1\nversion: 1\n");
+    let error = single_error("version: 1\nversion: 1\n");
     assert_eq!(error.line, Some(2));
     assert!(error.message.contains("duplicate"), "{error}");
 }
@@ -97,19 +97,19 @@ fn syntax_error_has_line() {
 #[test]
 fn paste_artifacts_are_reported() {
     let fenced = format!("```yaml\n{SMALL}```\n");
-    let error = only(&fenced);
+    let error = single_error(&fenced);
     assert_eq!(error.line, Some(1));
     assert!(error.message.contains("code fence"), "{error}");
-    let error = only(&SMALL.replace("  binds", "\u{a0}\u{a0}binds"));
+    let error = single_error(&SMALL.replace("  binds", "\u{a0}\u{a0}binds"));
     assert!(error.message.contains("no-break spaces"), "{error}");
 }
 
 #[test]
 fn non_spec_input_is_rejected_with_message() {
     for text in ["", "hello", "- 1", "null", "\u{0}", "{", "version: 2"] {
-        assert!(!findings(text)[0].message.is_empty(), "{text:?}");
+        assert!(!errors(text)[0].message.is_empty(), "{text:?}");
     }
-    assert!(only("version: 2\n").message.contains("version 1"));
+    assert!(single_error("version: 2\n").message.contains("version 1"));
 }
 
 #[test]
@@ -141,7 +141,7 @@ fn large_spec_loads_up_to_value_limit() {
     };
     let loaded = load(&spec(30_000)).unwrap();
     assert_eq!(loaded.spec.backends[0].servers.len(), 30_000);
-    let message = only(&spec(70_000)).message;
+    let message = single_error(&spec(70_000)).message;
     assert!(message.contains("more than 600000 values"), "{message}");
 }
 
@@ -150,7 +150,7 @@ fn all_broken_references_are_reported() {
     let text = SMALL
         .replace("backend: api}", "backend: apii}")
         .replace("default_backend: app", "default_backend: nope");
-    let diagnostics = findings(&text);
+    let diagnostics = errors(&text);
     assert_eq!(diagnostics.len(), 2, "{diagnostics:?}");
     assert_eq!(
         (diagnostics[0].line, diagnostics[0].path.as_str()),
@@ -170,9 +170,9 @@ fn all_broken_references_are_reported() {
 #[test]
 fn later_diagnostics_are_located() {
     let loaded = load(SMALL).unwrap();
-    let diagnostic = loaded.locate(Finding::new("backends[1].health_check", "no"));
+    let diagnostic = loaded.locate(Diagnostic::new("backends[1].health_check", "no"));
     assert_eq!(diagnostic.line, Some(14));
-    let diagnostic = loaded.locate(Finding::new("backends[1].raw[3]", "no"));
+    let diagnostic = loaded.locate(Diagnostic::new("backends[1].raw[3]", "no"));
     assert_eq!(diagnostic.line, Some(13));
 }
 
@@ -180,13 +180,13 @@ fn later_diagnostics_are_located() {
 fn position_tracking_does_not_change_values() {
     let text = "503: a\ntrue: yes\n1.50: 1.50\nk: &k {a: ~, b: 0x1f, c: '7', d: !!str 8, e: 1e3, f: -0, g: }\nm: {<<: *k, b: [no, null]}\nt: |+\n  x\n\n";
     let plain: Value = deserialize(text, budget(100)).unwrap();
-    assert_eq!(plain, parse(text, 100).unwrap().value.to_value());
+    assert_eq!(plain, parse_with_positions(text, 100).unwrap().value.to_value());
 }
 
 #[test]
 fn names_beyond_the_limit_are_not_validated() {
     let names = vec!["a.example.com"; 20_000].join(", ");
-    let error = only(&format!(
+    let error = single_error(&format!(
         "version: 1\ncertificates: [{{names: [{names}]}}]\n"
     ));
     assert!(error.message.contains("20000 names"), "{error:?}");
@@ -221,7 +221,7 @@ fn each_yaml_limit_is_named() {
         (format!("a: [{}]", "1, ".repeat(1_001)), "1000 values"),
         (long, "64 MiB"),
     ] {
-        let message = read(&text, 1_000).unwrap_err().to_string();
+        let message = parse_yaml(&text, 1_000).unwrap_err().to_string();
         assert!(message.contains(limit), "{limit}: {message}");
     }
 }
@@ -229,12 +229,12 @@ fn each_yaml_limit_is_named() {
 #[test]
 fn thousands_of_errors_are_summarised() {
     let routes = "{host: a.example, backend: ap}, ".repeat(3_000);
-    let diagnostics = findings(&format!(
+    let diagnostics = errors(&format!(
         "version: 1\nbackends: [{{name: app}}]\nfrontends: [{{name: web, binds: [{{port: 80}}], routes: [{routes}]}}]\n"
     ));
-    assert_eq!(diagnostics.len(), Findings::MAX + 1);
+    assert_eq!(diagnostics.len(), Diagnostics::MAX + 1);
     assert!(diagnostics[0].message.contains("did you mean") && !diagnostics[50].message.contains("did you mean"));
-    assert_eq!(diagnostics[Findings::MAX].message, "2900 more errors are not shown");
+    assert_eq!(diagnostics[Diagnostics::MAX].message, "2900 more errors are not shown");
 }
 
 #[test]

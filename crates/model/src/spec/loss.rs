@@ -10,21 +10,21 @@ use crate::overrides::ServerPath;
 /// Describes the ports, backends and DNS names that `before` serves and `after` does not.
 ///
 /// Backends are not compared if either spec uses a template or `haproxy_cfg`, because their servers are unknown.
-pub fn losses(before: &Spec, after: &Spec) -> Vec<String> {
+pub fn service_losses(before: &Spec, after: &Spec) -> Vec<String> {
     let mut lost = Vec::new();
-    if let (Some(before), Some(after)) = (ports(before), ports(after)) {
+    if let (Some(before), Some(after)) = (listening_ports(before), listening_ports(after)) {
         let ports = before.difference(&after);
         lost.extend(ports.map(|port| format!("port {port}")));
     }
-    lost.extend(backends(before, after));
-    let (before, after) = (names(before), names(after));
+    lost.extend(lost_backends(before, after));
+    let (before, after) = (dns_names(before), dns_names(after));
     let names = before.difference(&after);
     lost.extend(names.map(|name| format!("the DNS name {name}")));
     lost
 }
 
 /// Returns the listening ports, or `None` if a template determines them.
-fn ports(spec: &Spec) -> Option<BTreeSet<u16>> {
+fn listening_ports(spec: &Spec) -> Option<BTreeSet<u16>> {
     if spec.template.is_some() {
         return None;
     }
@@ -39,7 +39,7 @@ fn ports(spec: &Spec) -> Option<BTreeSet<u16>> {
     Some(fields.chain(raw.flat_map(|bind| bind.ports)).collect())
 }
 
-fn names(spec: &Spec) -> BTreeSet<&str> {
+fn dns_names(spec: &Spec) -> BTreeSet<&str> {
     let records = spec.dns.records.iter();
     let names = records.flat_map(|record| {
         let aliases = record.aliases.iter().map(|alias| alias.name.as_str());
@@ -50,23 +50,23 @@ fn names(spec: &Spec) -> BTreeSet<&str> {
 
 /// Describes the backends that stop receiving traffic. A backend survives if its name, one of its servers or one of its
 /// sources is still in use.
-fn backends(before: &Spec, after: &Spec) -> Vec<String> {
+fn lost_backends(before: &Spec, after: &Spec) -> Vec<String> {
     let is_unknown = |spec: &Spec| spec.template.is_some() || spec.haproxy_cfg.is_some();
     if is_unknown(before) || is_unknown(after) {
         return Vec::new();
     }
-    let remaining = asked(after);
+    let remaining = backends_in_use(after);
     let names: HashSet<_> = remaining.iter().map(|backend| &backend.name).collect();
-    let addresses: HashSet<_> = remaining.iter().flat_map(|backend| places(backend)).collect();
+    let addresses: HashSet<_> = remaining.iter().flat_map(|backend| active_addresses(backend)).collect();
     let survives = |backend: &&Backend| {
         names.contains(&backend.name)
-            || !addresses.is_disjoint(&places(backend))
+            || !addresses.is_disjoint(&active_addresses(backend))
             || remaining.iter().any(|other| {
                 let mut sources = backend.sources.iter();
                 sources.any(|source| other.sources.contains(source))
             })
     };
-    let lost = asked(before)
+    let lost = backends_in_use(before)
         .into_iter()
         .filter(|backend| !survives(backend));
     lost.map(|backend| format!("the servers of {}", backend.name))
@@ -74,7 +74,7 @@ fn backends(before: &Spec, after: &Spec) -> Vec<String> {
 }
 
 /// Returns the backends that have servers, and that a frontend or raw configuration refers to.
-fn asked(spec: &Spec) -> Vec<&Backend> {
+fn backends_in_use(spec: &Spec) -> Vec<&Backend> {
     let frontends = spec.frontends.iter();
     let referenced = frontends.flat_map(|frontend| {
         let routes = frontend.routes.iter().map(|route| &route.backend);
@@ -85,7 +85,7 @@ fn asked(spec: &Spec) -> Vec<&Backend> {
     let referenced: HashSet<&str> = referenced.chain(words).collect();
     let has_servers = |backend: &&Backend| {
         let mut lines = backend.raw.iter().flat_map(|text| text.lines());
-        !places(backend).is_empty()
+        !active_addresses(backend).is_empty()
             || !backend.sources.is_empty()
             || lines.any(|line| line.trim_start().starts_with("server"))
     };
@@ -96,24 +96,24 @@ fn asked(spec: &Spec) -> Vec<&Backend> {
 }
 
 /// Returns the addresses of the backend's servers that have a non-zero weight.
-fn places(backend: &Backend) -> HashSet<(&str, u16)> {
+fn active_addresses(backend: &Backend) -> HashSet<(&str, u16)> {
     let used = backend.servers.iter().filter(|server| server.weight > 0);
-    used.map(|server| place(server)).collect()
+    used.map(|server| server_address(server)).collect()
 }
 
-fn place(server: &Server) -> (&str, u16) {
+fn server_address(server: &Server) -> (&str, u16) {
     (&server.address, server.port)
 }
 
 /// Returns the servers that `after` removes without replacement, from backends that still have other servers.
-pub fn taken(before: &Spec, after: &Spec) -> Vec<ServerPath> {
+pub fn removed_servers(before: &Spec, after: &Spec) -> Vec<ServerPath> {
     let after: HashMap<_, _> = after.backends.iter().map(|backend| (&backend.name, backend)).collect();
     let removed = before.backends.iter().flat_map(|backend| {
-        let remaining = after.get(&backend.name).map(|after| places(after));
-        let remaining = remaining.filter(|remaining| !remaining.is_empty() && remaining.is_subset(&places(backend)));
+        let remaining = after.get(&backend.name).map(|after| active_addresses(after));
+        let remaining = remaining.filter(|remaining| !remaining.is_empty() && remaining.is_subset(&active_addresses(backend)));
         let servers = backend.servers.iter().filter(move |server| {
             remaining.as_ref()
-                .is_some_and(|remaining| !remaining.contains(&place(server)))
+                .is_some_and(|remaining| !remaining.contains(&server_address(server)))
         });
         servers.map(|server| ServerPath {
             backend: backend.name.clone(),
@@ -128,7 +128,7 @@ mod tests {
     use super::*;
     use crate::spec::load;
 
-    const SERVING: &str = "version: 1
+    const BASE_SPEC: &str = "version: 1
 frontends:
 - {name: web, binds: [{port: 80}, {port: 443}], routes: [{path_prefix: /api, backend: api}], default_backend: app}
 backends:
@@ -140,7 +140,7 @@ dns: {records: [{zone: example.com, name: www.example.com, aliases: [{name: shop
 
     fn lost(after: &str) -> Vec<String> {
         let spec = |text| load(text).unwrap().spec;
-        losses(&spec(SERVING), &spec(after))
+        service_losses(&spec(BASE_SPEC), &spec(after))
     }
 
     #[test]
@@ -156,26 +156,26 @@ dns: {records: [{zone: example.com, name: www.example.com, aliases: [{name: shop
                 "the DNS name www.example.com"
             ]
         );
-        let weightless = SERVING.replace("192.0.2.1, port: 80", "192.0.2.1, port: 80, weight: 0");
+        let weightless = BASE_SPEC.replace("192.0.2.1, port: 80", "192.0.2.1, port: 80, weight: 0");
         assert_eq!(lost(&weightless), ["the servers of app"]);
         let route = "routes: [{path_prefix: /api, backend: api}], ";
-        assert_eq!(lost(&SERVING.replace(route, "")), ["the servers of api"]);
+        assert_eq!(lost(&BASE_SPEC.replace(route, "")), ["the servers of api"]);
     }
 
     #[test]
     fn renamed_or_rewritten_parts_are_not_losses() {
-        assert_eq!(lost(SERVING), [""; 0]);
-        let renamed = SERVING.replace("name: api,", "name: api2,");
+        assert_eq!(lost(BASE_SPEC), [""; 0]);
+        let renamed = BASE_SPEC.replace("name: api,", "name: api2,");
         assert_eq!(
             lost(&renamed.replace("backend: api}", "backend: api2}")),
             [""; 0]
         );
-        let spare = SERVING.find("- {name: spare").unwrap()..SERVING.find("dns:").unwrap();
-        assert_eq!(lost(&SERVING.replace(&SERVING[spare], "")), [""; 0]);
+        let spare = BASE_SPEC.find("- {name: spare").unwrap()..BASE_SPEC.find("dns:").unwrap();
+        assert_eq!(lost(&BASE_SPEC.replace(&BASE_SPEC[spare], "")), [""; 0]);
         let raw = "raw: [server s1 192.0.2.1:80]";
         let listed = "servers: [{name: s1, address: 192.0.2.1, port: 80}]";
-        assert_eq!(lost(&SERVING.replace(listed, raw)), [""; 0]);
-        let more = SERVING.replace("port: 443}", "port: 443}, {port: 8080}");
+        assert_eq!(lost(&BASE_SPEC.replace(listed, raw)), [""; 0]);
+        let more = BASE_SPEC.replace("port: 443}", "port: 443}, {port: 8080}");
         assert_eq!(lost(&more), [""; 0]);
         let names = "dns: {records: [{zone: example.com, name: www.example.com}, {zone: example.com, name: shop.example.com}]}";
         let haproxy_cfg = |text: &str| format!("version: 1\nhaproxy_cfg: \"{text}\"\n{names}\n");
@@ -188,12 +188,12 @@ dns: {records: [{zone: example.com, name: www.example.com, aliases: [{name: shop
     fn server_counts_as_removed_only_without_replacement() {
         let removed = |after: &str| {
             let spec = |text| load(text).unwrap().spec;
-            let removed = taken(&spec(SERVING), &spec(after)).into_iter();
+            let removed = removed_servers(&spec(BASE_SPEC), &spec(after)).into_iter();
             removed.map(|server| server.to_string()).collect::<Vec<_>>()
         };
         let second = ", {name: s2, address: 192.0.2.3, port: 80}";
-        assert_eq!(removed(&SERVING.replace(second, "")), ["api/s2"]);
-        assert_eq!(removed(&SERVING.replace("192.0.2.3", "192.0.2.5")), [""; 0]);
+        assert_eq!(removed(&BASE_SPEC.replace(second, "")), ["api/s2"]);
+        assert_eq!(removed(&BASE_SPEC.replace("192.0.2.3", "192.0.2.5")), [""; 0]);
         assert_eq!(removed("version: 1"), [""; 0]);
     }
 }

@@ -7,24 +7,24 @@
 
 mod access;
 mod address;
-mod after;
+mod incremental;
 mod backend;
-mod caveats;
+mod rollout_warnings;
 mod certificate;
 mod examples;
-mod faults;
+mod schema_errors;
 mod file;
-mod finding;
+mod diagnostic;
 mod frontend;
 mod global;
 mod headers;
 mod load;
 pub mod load_balancer;
-mod located;
+mod positions;
 mod loss;
 mod network;
 mod network_list;
-mod notation;
+mod syntax_errors;
 mod proposal;
 mod publication;
 mod rollout;
@@ -35,9 +35,9 @@ mod source;
 mod switch;
 mod time;
 mod undo;
-mod unknown;
+mod unknown_field;
 mod validate;
-mod whole;
+mod haproxy_cfg;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -47,42 +47,42 @@ use serde::{Deserialize, Serialize};
 
 pub use access::{Access, PasswordHash, PasswordHashError, RateKey, RateLimit, RateScope};
 pub use address::MovingAddress;
-pub use after::{lines_of_items, lines_of_servers, load_after};
+pub use incremental::{item_line_range, server_line_range, load_incremental};
 pub use backend::{
     Backend, Cookie, HashType, HealthCheck, HealthCheckType, Proto, Server, ServerTls,
 };
-pub use caveats::caveats;
+pub use rollout_warnings::canary_warnings;
 pub use certificate::{
     AcmeDirectory, CertificateKey, CertificateOrder, Challenge, KnownIssuer, OtherIssuer,
 };
 pub use examples::{EXAMPLES, Example};
 pub use file::{KeptFile, SpecFile};
-pub use finding::{Finding, Findings};
+pub use diagnostic::{Diagnostic, Diagnostics};
 pub use frontend::{Bind, BindAddress, BindTls, ClientVerify, Frontend, TlsVersion};
 pub use global::{Defaults, Global, Mode, Timeouts};
 pub use headers::{Compression, Cors, ErrorPages, Forwarded, Headers, Hsts, LogFormat, RequestLog};
-pub use load::{LoadedSpec, MAX_SPEC_BYTES, MAX_SPEC_VALUES, load, needs_unlimited_aliases, read};
+pub use load::{LoadedSpec, MAX_SPEC_BYTES, MAX_SPEC_VALUES, load, needs_unlimited_aliases, parse_yaml};
 pub use load_balancer::LoadBalancer;
-pub use loss::{losses, taken};
+pub use loss::{service_losses, removed_servers};
 pub use network::Network;
 pub use network_list::{NetworkList, parse_networks};
-pub use proposal::{Standing, advice, check_evaluated_files, examine};
+pub use proposal::{SpecPermission, hash_type_warnings, check_evaluated_files, check_proposal};
 pub use publication::{
     DnsAlias, DnsAliasType, DnsHealthCheck, DnsProvider, Drift, NodeAddress, Publication,
     PublishedName, Rfc2136, Routing,
 };
 pub use rollout::{RolloutRules, StopAt, Then, Times, Wave};
 pub use route::{Redirect, RedirectScheme, Route, ShareBy, Www};
-pub use route_test::{RouteTest, Speech, Target};
+pub use route_test::{RouteTest, ClientProtocol, RequestTarget};
 pub use server_limit::{FleetLimit, ServerLimit};
 pub use source::{
     DiscoveredServers, Discovery, DnsRecord, DnsSource, DockerSource, Ec2Address, Ec2Source, Etcd,
     EtcdSource, FileSource, Resolver, ServicesSource, Source, Standby,
 };
 pub use time::TimeSpan;
-pub use undo::Items;
-pub use validate::{collisions, faults_of_load_balancer, nearest};
-pub use whole::of_haproxy_cfg;
+pub use undo::SpecItems;
+pub use validate::{name_and_bind_conflicts, validate_load_balancer, closest_match};
+pub use haproxy_cfg::wrap_haproxy_cfg;
 
 /// The declarative configuration of a fleet and the traffic it serves.
 ///
@@ -164,7 +164,7 @@ impl Spec {
 
     /// Returns whether the specs differ at most in their servers and discovery sources, in which case they route
     /// requests identically.
-    pub fn is_like_but_for_servers(&self, other: &Self) -> bool {
+    pub fn eq_ignoring_servers(&self, other: &Self) -> bool {
         let without_servers = |spec: &Self| {
             let mut spec = spec.clone();
             for backend in &mut spec.backends {
@@ -177,7 +177,7 @@ impl Spec {
     }
 
     /// Returns the entries of `files` that contain the trust anchors of ACME CAs.
-    pub fn files_of_issuers(&self) -> BTreeMap<String, SpecFile> {
+    pub fn acme_ca_files(&self) -> BTreeMap<String, SpecFile> {
         let issuers = self.certificates.iter().flat_map(|order| &order.issuers);
         let files = issuers.filter_map(|issuer| self.files.get_key_value(issuer.ca()?));
         files

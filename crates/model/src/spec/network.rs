@@ -7,7 +7,7 @@ use std::str::FromStr;
 use ipnet::IpNet;
 use schemars::JsonSchema;
 
-use crate::TextError;
+use crate::ParseValueError;
 
 crate::serde_as_text!(Network);
 
@@ -59,7 +59,7 @@ impl Network {
 
     /// Widens an IPv6 address to its /64, from which the same client can pick any other address.
     #[must_use]
-    pub fn of_client(self) -> Self {
+    pub fn widen_to_client(self) -> Self {
         match self.0 {
             IpNet::V6(net) if net.prefix_len() > 64 => {
                 let subnet = ipnet::Ipv6Net::new(net.addr(), 64);
@@ -94,14 +94,14 @@ impl fmt::Display for Network {
 }
 
 impl FromStr for Network {
-    type Err = TextError;
+    type Err = ParseValueError;
 
-    fn from_str(text: &str) -> Result<Self, TextError> {
+    fn from_str(text: &str) -> Result<Self, ParseValueError> {
         let text = text.trim();
         let address = text.parse::<IpAddr>().map(IpNet::from);
         let network = address.or_else(|_| text.parse::<IpNet>());
         let invalid = |_| {
-            TextError::new(
+            ParseValueError::new(
                 text,
                 "is not an IP address or CIDR: use an address such as 192.0.2.7, or a CIDR such as \
                  10.0.0.0/8 or 2001:db8::/32",
@@ -131,7 +131,7 @@ mod tests {
             ("2001:db8::7", "2001:db8::/64"),
             ("2001:db8::/32", "2001:db8::/32"),
         ] {
-            assert_eq!(network(client).of_client(), network(expected));
+            assert_eq!(network(client).widen_to_client(), network(expected));
         }
     }
 

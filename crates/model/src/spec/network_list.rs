@@ -17,10 +17,10 @@ use hafleet_haproxy_text::is_host_name;
 use ipnet::{IpNet, Ipv4Subnets, Ipv6Subnets};
 
 use super::{Network, SpecFile};
-use crate::TextError;
+use crate::ParseValueError;
 
 /// A list with at least this many networks is probably broken if it loses most of them.
-const MANY: usize = 10;
+const MIN_SIZE_FOR_SHRINK_CHECK: usize = 10;
 /// The number of problems that a message describes in full.
 const MAX_REPORTED: usize = 3;
 
@@ -97,7 +97,7 @@ impl NetworkList {
                 // This problem matters most, so it goes first and is never truncated.
                 let problem = format!(
                     "line {number} and all following lines are skipped, because {}",
-                    too_long()
+                    size_limit_message()
                 );
                 list.problems.insert(0, problem);
                 list.problems.truncate(MAX_REPORTED);
@@ -134,7 +134,7 @@ impl NetworkList {
                     is_plain = false;
                     list.push(&networks);
                 }
-                Line::Invalid if is_for_haproxy(unindented) => {
+                Line::Invalid if is_haproxy_only_syntax(unindented) => {
                     let _ = writeln!(list.text, "{unindented}");
                 }
                 Line::Partial(network) => list.report(|| {
@@ -145,7 +145,7 @@ impl NetworkList {
                 Line::Invalid => list.report(|| format!("line {number} {INVALID}")),
             }
             if list.text.len() > SpecFile::MAX_BYTES {
-                return Err(too_long());
+                return Err(size_limit_message());
             }
         }
         match list.problems() {
@@ -157,7 +157,7 @@ impl NetworkList {
     /// Returns the networks that 0.3.0 read from `text`: the first word of each line, if that is an address or a CIDR.
     ///
     /// These are all the networks of a list that this module has produced.
-    pub fn first_words(text: &str) -> impl Iterator<Item = Network> {
+    pub fn leading_networks(text: &str) -> impl Iterator<Item = Network> {
         text.lines().filter_map(|line| {
             let is_end = |c: char| c.is_whitespace() || "#;".contains(c);
             line.trim().split(is_end).next()?.parse().ok()
@@ -166,10 +166,10 @@ impl NetworkList {
 
     /// Returns why replacing a list of `previous_count` networks with this one needs the user's confirmation, if it
     /// does.
-    pub fn objection(&self, previous_count: usize) -> Option<String> {
-        match Self::first_words(&self.text).count() {
+    pub fn shrink_warning(&self, previous_count: usize) -> Option<String> {
+        match Self::leading_networks(&self.text).count() {
             0 if previous_count > 0 => Some(format!("the list shrank from {previous_count} networks to none")),
-            count if previous_count >= MANY && count < previous_count.div_ceil(2) => {
+            count if previous_count >= MIN_SIZE_FOR_SHRINK_CHECK && count < previous_count.div_ceil(2) => {
                 Some(format!("the list shrank from {previous_count} networks to {count}"))
             }
             _ => None,
@@ -211,10 +211,10 @@ impl NetworkList {
 ///
 /// # Errors
 /// Fails unless all of `text` is understood.
-pub fn parse_networks(text: &str) -> Result<Vec<Network>, TextError> {
+pub fn parse_networks(text: &str) -> Result<Vec<Network>, ParseValueError> {
     match parse_line(text) {
         Line::Networks(networks) => Ok(networks),
-        Line::Empty | Line::Partial(_) | Line::Invalid => Err(TextError::new(
+        Line::Empty | Line::Partial(_) | Line::Invalid => Err(ParseValueError::new(
             text,
             "is not an IP address, CIDR or range: use an address such as 192.0.2.7, a CIDR such as \
              10.0.0.0/8, or a range such as 192.0.2.10-192.0.2.20",
@@ -232,7 +232,7 @@ fn has_stray_prefix(line: &str) -> bool {
     })
 }
 
-fn too_long() -> String {
+fn size_limit_message() -> String {
     let limit = SpecFile::MAX_BYTES >> 20;
     format!("the list exceeds the limit of {limit} MiB when it is converted to CIDRs")
 }
@@ -254,16 +254,16 @@ fn parse_line(line: &str) -> Line {
         [] => return Line::Empty,
         [word] => word.parse().ok().map(|network| vec![network]).or_else(|| {
             let (address, mask) = word.split_once('/')?;
-            masked(address, mask)
+            parse_netmask(address, mask)
         }),
         [address, second] => {
-            masked(address, second).or_else(|| unhyphenated_range(address, second))
+            parse_netmask(address, second).or_else(|| parse_unhyphenated_range(address, second))
         }
-        [start, end, length, ..] => columns(start, end, length),
+        [start, end, length, ..] => parse_dshield_columns(start, end, length),
     };
     let networks = networks.or_else(|| {
         let (start, end) = entry.split_once('-')?;
-        range(start.trim().parse().ok()?, end.trim().parse().ok()?)
+        range_to_cidrs(start.trim().parse().ok()?, end.trim().parse().ok()?)
     });
     match (networks, words.first().map(|word| word.parse())) {
         (Some(networks), _) => Line::Networks(networks),
@@ -285,19 +285,19 @@ fn parse_json(line: &str) -> Line {
 }
 
 /// Parses an IPv4 address with a netmask of /8 or longer. A shorter one is more likely a wildcard mask or the end of a range.
-fn masked(address: &str, mask: &str) -> Option<Vec<Network>> {
+fn parse_netmask(address: &str, mask: &str) -> Option<Vec<Network>> {
     let (address, mask) = (address.parse().ok()?, mask.parse().ok()?);
     let network = ipnet::Ipv4Net::with_netmask(address, mask).ok()?;
     (network.prefix_len() >= 8).then(|| vec![IpNet::V4(network).into()])
 }
 
 /// Parses a start and an end in two columns. They must span exactly one CIDR, because two unrelated addresses look the same.
-fn unhyphenated_range(start: &str, end: &str) -> Option<Vec<Network>> {
-    range(start.parse().ok()?, end.parse().ok()?).filter(|networks| networks.len() == 1)
+fn parse_unhyphenated_range(start: &str, end: &str) -> Option<Vec<Network>> {
+    range_to_cidrs(start.parse().ok()?, end.parse().ok()?).filter(|networks| networks.len() == 1)
 }
 
 /// Parses the columns of a DShield list, whose octets may be padded with zeros. All three must describe the same network.
-fn columns(start: &str, end: &str, length: &str) -> Option<Vec<Network>> {
+fn parse_dshield_columns(start: &str, end: &str, length: &str) -> Option<Vec<Network>> {
     let address = |text: &str| {
         let octets: Result<Vec<u8>, _> = text.split('.').map(str::parse).collect();
         let padded = octets
@@ -311,7 +311,7 @@ fn columns(start: &str, end: &str, length: &str) -> Option<Vec<Network>> {
 }
 
 /// Returns the fewest CIDRs that cover exactly the addresses from `start` to `end`.
-fn range(start: IpAddr, end: IpAddr) -> Option<Vec<Network>> {
+fn range_to_cidrs(start: IpAddr, end: IpAddr) -> Option<Vec<Network>> {
     let networks: Vec<IpNet> = match (start.to_canonical(), end.to_canonical()) {
         (IpAddr::V4(start), IpAddr::V4(end)) if start <= end => {
             Ipv4Subnets::new(start, end, 0).map(IpNet::V4).collect()
@@ -325,7 +325,7 @@ fn range(start: IpAddr, end: IpAddr) -> Option<Vec<Network>> {
 }
 
 /// Returns whether `word` is a host name or has an irregular netmask. HAProxy accepts both.
-fn is_for_haproxy(word: &str) -> bool {
+fn is_haproxy_only_syntax(word: &str) -> bool {
     let (host, mask) = word.split_once('/').unwrap_or((word, ""));
     let is_name = is_host_name(host) && host.contains(|c: char| c.is_ascii_alphabetic());
     is_name || (host.parse::<IpAddr>().is_ok() && mask.parse::<IpAddr>().is_ok())

@@ -89,7 +89,7 @@ fn list_that_haproxy_reads_is_not_converted() {
 fn list_that_loses_most_networks_causes_warning() {
     let is_accepted = |before, now| {
         let list = NetworkList::parse(&"192.0.2.1\n".repeat(now));
-        list.objection(before).is_none()
+        list.shrink_warning(before).is_none()
     };
     assert!(is_accepted(0, 0) && is_accepted(0, 5) && is_accepted(9, 1) && is_accepted(11, 6));
     assert!(!is_accepted(1, 0) && !is_accepted(11, 5));

@@ -7,23 +7,23 @@
 //! blocks changes to an existing fleet.
 
 mod binds;
-mod blunders;
+mod lints;
 
 use std::collections::BTreeSet;
 use std::net::{Ipv4Addr, Ipv6Addr};
 
 use super::{
-    Access, Backend, Finding, Findings, LoadedSpec, NodeAddress, PublishedName, Routing, Spec,
+    Access, Backend, Diagnostic, Diagnostics, LoadedSpec, NodeAddress, PublishedName, Routing, Spec,
     SpecFile,
 };
 
 /// The caller's permission to apply or preview a spec.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Standing {
+pub enum SpecPermission {
     /// The caller may apply specs, and thereby controls the fleet's machines.
-    MayApply,
+    Apply,
     /// The caller may only validate and preview specs.
-    MayLook,
+    Preview,
 }
 
 /// Checks whether a caller with `permission` may propose the valid spec `loaded`.
@@ -32,29 +32,29 @@ pub enum Standing {
 /// Reports invalid hosts, likely mistakes such as redirect loops, Route 53 health checks of private addresses, and embedded
 /// private keys. For a caller who may only preview, also reports raw HAProxy configuration and templates. Anything that
 /// `newest` already contains is exempt.
-pub fn examine(
+pub fn check_proposal(
     loaded: &LoadedSpec,
-    permission: Standing,
+    permission: SpecPermission,
     newest: Option<&Spec>,
-) -> Result<(), Findings> {
-    let mut diagnostics = foreign_hosts(&loaded.spec, newest);
-    diagnostics.extend(blunders::blunders(&loaded.spec, newest));
-    diagnostics.extend(unreachable(&loaded.spec, newest));
+) -> Result<(), Diagnostics> {
+    let mut diagnostics = invalid_hosts(&loaded.spec, newest);
+    diagnostics.extend(lints::new_mistakes(&loaded.spec, newest));
+    diagnostics.extend(unreachable_health_checks(&loaded.spec, newest));
     diagnostics.extend(embedded_keys(&loaded.spec, newest));
-    if permission == Standing::MayLook {
-        diagnostics.extend(foreign_words(&loaded.spec, newest));
+    if permission == SpecPermission::Preview {
+        diagnostics.extend(new_evaluated_content(&loaded.spec, newest));
     }
     if diagnostics.is_empty() {
         return Ok(());
     }
     let located = diagnostics.into_iter().map(|diagnostic| loaded.locate(diagnostic));
-    Err(Findings::truncated(located))
+    Err(Diagnostics::truncated(located))
 }
 
 /// Warns about backends that use hash-based balancing without choosing a `hash_type`.
 ///
 /// Backends that are unchanged from `newest` are exempt, because changing their hashing would remap all clients.
-pub fn advice(spec: &Spec, newest: Option<&Spec>) -> Vec<Finding> {
+pub fn hash_type_warnings(spec: &Spec, newest: Option<&Spec>) -> Vec<Diagnostic> {
     let existing = newest.into_iter().flat_map(|newest| &newest.backends);
     let existing: BTreeSet<_> = existing.map(|backend| (&backend.name, &backend.balance)).collect();
     let has_raw_hash_type = |backend: &Backend| {
@@ -64,13 +64,13 @@ pub fn advice(spec: &Spec, newest: Option<&Spec>) -> Vec<Finding> {
     let backends = spec.backends.iter().enumerate();
     let unspecified = backends.filter(|(_, backend)| {
         let is_new = !existing.contains(&(&backend.name, &backend.balance));
-        is_new && backend.hashes() && backend.hash_type.is_none() && !has_raw_hash_type(backend)
+        is_new && backend.uses_hashing() && backend.hash_type.is_none() && !has_raw_hash_type(backend)
     });
     let message = "adding or removing a server remaps most clients. Set `hash_type: consistent` to keep \
          clients on their servers across all load balancers, or `hash_type: map-based` to accept \
          this";
     unspecified
-        .map(|(index, _)| Finding::new(format!("backends[{index}].balance"), message))
+        .map(|(index, _)| Diagnostic::new(format!("backends[{index}].balance"), message))
         .collect()
 }
 
@@ -97,23 +97,23 @@ fn hosts(spec: &Spec) -> impl Iterator<Item = (String, &str)> {
     })
 }
 
-fn foreign_hosts(spec: &Spec, newest: Option<&Spec>) -> Vec<Finding> {
+fn invalid_hosts(spec: &Spec, newest: Option<&Spec>) -> Vec<Diagnostic> {
     let existing = newest.into_iter().flat_map(hosts);
     let existing: BTreeSet<_> = existing.map(|(_, host)| host).collect();
     hosts(spec)
-        .filter(|(_, host)| !is_host(host) && !existing.contains(host))
+        .filter(|(_, host)| !is_valid_host(host) && !existing.contains(host))
         .map(|(path, host)| {
             let message = format!(
                 "{host:?} is not a valid request host: use a DNS name such as www.example.com or \
                  *.example.com, or an IP address such as 192.0.2.1 or [2001:db8::1], without a port"
             );
-            Finding::new(path, message)
+            Diagnostic::new(path, message)
         })
         .collect()
 }
 
 /// Returns whether `host` is a DNS name, a wildcard name or an IP address (RFC 3986, section 3.2.2).
-fn is_host(host: &str) -> bool {
+fn is_valid_host(host: &str) -> bool {
     let unbracketed = host
         .strip_prefix('[')
         .and_then(|host| host.strip_suffix(']'));
@@ -138,15 +138,15 @@ fn is_host(host: &str) -> bool {
 pub(super) type Verbatim<'a> = (&'static str, &'a str);
 
 /// Returns all verbatim texts of `spec`, with their paths.
-pub(super) fn verbatim(spec: &Spec) -> impl Iterator<Item = (String, Verbatim<'_>)> {
+pub(super) fn verbatim_texts(spec: &Spec) -> impl Iterator<Item = (String, Verbatim<'_>)> {
     let frontends = spec.frontends.iter().enumerate();
     let frontends = frontends.flat_map(|(index, frontend)| {
         let path = format!("frontends[{index}]");
-        files(path.clone(), &frontend.access).chain(lines(path, "frontend", &frontend.raw))
+        list_files(path.clone(), &frontend.access).chain(raw_lines(path, "frontend", &frontend.raw))
     });
     let backends = spec.backends.iter().enumerate();
     let backends = backends
-        .flat_map(|(index, backend)| lines(format!("backends[{index}]"), "backend", &backend.raw));
+        .flat_map(|(index, backend)| raw_lines(format!("backends[{index}]"), "backend", &backend.raw));
     let top_level = [
         ("raw", &spec.raw),
         ("template", &spec.template),
@@ -155,8 +155,8 @@ pub(super) fn verbatim(spec: &Spec) -> impl Iterator<Item = (String, Verbatim<'_
     let top_level = top_level
         .into_iter()
         .filter_map(|(field, text)| Some((field.to_owned(), (field, text.as_deref()?))));
-    lines("global".to_owned(), "global", &spec.global.raw)
-        .chain(lines("defaults".to_owned(), "defaults", &spec.defaults.raw))
+    raw_lines("global".to_owned(), "global", &spec.global.raw)
+        .chain(raw_lines("defaults".to_owned(), "defaults", &spec.defaults.raw))
         .chain(frontends)
         .chain(backends)
         .chain(top_level)
@@ -175,7 +175,7 @@ fn hash_expressions(spec: &Spec) -> impl Iterator<Item = (String, Verbatim<'_>)>
 }
 
 /// Returns the `raw` lines of the section at `path`.
-fn lines<'a>(
+fn raw_lines<'a>(
     path: String,
     section: &'static str,
     raw: &'a [String],
@@ -186,7 +186,7 @@ fn lines<'a>(
 
 /// Returns the address list files of access rules. HAProxy's errors quote invalid lines, so naming a file can disclose
 /// its content.
-fn files(path: String, access: &[Access]) -> impl Iterator<Item = (String, Verbatim<'_>)> {
+fn list_files(path: String, access: &[Access]) -> impl Iterator<Item = (String, Verbatim<'_>)> {
     access.iter().enumerate().flat_map(move |(index, access)| {
         let fields = [
             ("allow_file", &access.allow_file),
@@ -204,8 +204,8 @@ const REMEDY: &str = "keep it as in the current spec (`hafleet spec get`), ask a
      validate the file locally (`hafleet spec validate` without --endpoint)";
 
 /// Finds content that would be evaluated during validation, and that `newest` does not contain.
-fn foreign_words<'a>(spec: &'a Spec, newest: Option<&'a Spec>) -> Vec<Finding> {
-    let evaluated = |spec| verbatim(spec).chain(hash_expressions(spec));
+fn new_evaluated_content<'a>(spec: &'a Spec, newest: Option<&'a Spec>) -> Vec<Diagnostic> {
+    let evaluated = |spec| verbatim_texts(spec).chain(hash_expressions(spec));
     let existing = newest.into_iter().flat_map(evaluated);
     let existing: BTreeSet<_> = existing.map(|(_, verbatim)| verbatim).collect();
     let is_spec_file =
@@ -214,26 +214,26 @@ fn foreign_words<'a>(spec: &'a Spec, newest: Option<&'a Spec>) -> Vec<Finding> {
     let added = added.filter(|(_, verbatim)| !existing.contains(verbatim) && !is_spec_file(verbatim));
     let mut diagnostics: Vec<_> = added
         .map(|(path, (_, text))| {
-            let excerpt: String = text.trim().chars().take(MAX_SHOWN).collect();
+            let excerpt: String = text.trim().chars().take(MAX_EXCERPT_CHARS).collect();
             let message = format!(
                 "{excerpt:?} is not in the current spec, and adding raw HAProxy configuration or \
                  templates requires permission to apply specs: {REMEDY}"
             );
-            Finding::new(path, message)
+            Diagnostic::new(path, message)
         })
         .collect();
     if diagnostics.is_empty() {
-        diagnostics.extend(foreign_programs(spec, newest));
+        diagnostics.extend(changed_lua_files(spec, newest));
     }
     if diagnostics.is_empty() && spec.template.is_some() {
-        diagnostics.extend(changed_variable(spec, newest));
+        diagnostics.extend(changed_template_input(spec, newest));
     }
     diagnostics
 }
 
 /// Reports every changed file if the spec loads Lua, because any file may be a script or be loaded by one.
-fn foreign_programs(spec: &Spec, newest: Option<&Spec>) -> Vec<Finding> {
-    if !verbatim(spec).any(|(_, (_, text))| text.contains("lua-load")) {
+fn changed_lua_files(spec: &Spec, newest: Option<&Spec>) -> Vec<Diagnostic> {
+    if !verbatim_texts(spec).any(|(_, (_, text))| text.contains("lua-load")) {
         return Vec::new();
     }
     let message = format!(
@@ -241,7 +241,7 @@ fn foreign_programs(spec: &Spec, newest: Option<&Spec>) -> Vec<Finding> {
          validation, so changing it requires permission to apply specs: {REMEDY}"
     );
     changed_files(spec, newest)
-        .map(|(name, _)| Finding::new(format!("files.{name}"), message.clone()))
+        .map(|(name, _)| Diagnostic::new(format!("files.{name}"), message.clone()))
         .collect()
 }
 
@@ -255,27 +255,27 @@ pub fn check_evaluated_files(
     loaded: &LoadedSpec,
     newest: Option<&Spec>,
     is_evaluated: impl Fn(&str) -> bool,
-) -> Result<(), Findings> {
+) -> Result<(), Diagnostics> {
     let message = format!(
         "HAProxy evaluates this file, and it differs from the current spec. Without the admin role, \
          you can change only maps, lists, static pages and CA files: {REMEDY}"
     );
     let diagnostics: Vec<_> = changed_files(&loaded.spec, newest)
         .filter(|(name, _)| is_evaluated(name))
-        .map(|(name, _)| loaded.locate(Finding::new(format!("files.{name}"), message.clone())))
+        .map(|(name, _)| loaded.locate(Diagnostic::new(format!("files.{name}"), message.clone())))
         .collect();
     match diagnostics.is_empty() {
         true => Ok(()),
-        false => Err(Findings(diagnostics)),
+        false => Err(Diagnostics(diagnostics)),
     }
 }
 
 /// Finds private keys that are indented or quoted in a new or changed file. Stored specs may contain those, and must still load.
-fn embedded_keys(spec: &Spec, newest: Option<&Spec>) -> Vec<Finding> {
+fn embedded_keys(spec: &Spec, newest: Option<&Spec>) -> Vec<Diagnostic> {
     changed_files(spec, newest)
         .filter_map(|(name, file)| {
-            let message = SpecFile::embedded_key_fault(file.text()?)?;
-            Some(Finding::new(format!("files.{name}"), message))
+            let message = SpecFile::embedded_key_error(file.text()?)?;
+            Some(Diagnostic::new(format!("files.{name}"), message))
         })
         .collect()
 }
@@ -292,11 +292,11 @@ fn changed_files<'a>(
 }
 
 /// The number of characters of a verbatim text that a diagnostic quotes.
-const MAX_SHOWN: usize = 60;
+const MAX_EXCERPT_CHARS: usize = 60;
 
 /// Reports the first template variable that differs from `newest`, because the template can turn it into HAProxy
 /// directives.
-fn changed_variable(spec: &Spec, newest: Option<&Spec>) -> Option<Finding> {
+fn changed_template_input(spec: &Spec, newest: Option<&Spec>) -> Option<Diagnostic> {
     let newest = newest?;
     let variables = [
         ("global", spec.global == newest.global),
@@ -310,20 +310,20 @@ fn changed_variable(spec: &Spec, newest: Option<&Spec>) -> Option<Finding> {
         "this section differs from the current spec, and `template` turns it into raw HAProxy \
          configuration, so changing it requires permission to apply specs: {REMEDY}"
     );
-    Some(Finding::new(path, message))
+    Some(Diagnostic::new(path, message))
 }
 
 /// Finds new or changed DNS records whose Route 53 health checks, which come from the internet, cannot reach any node.
-fn unreachable(spec: &Spec, newest: Option<&Spec>) -> Vec<Finding> {
+fn unreachable_health_checks(spec: &Spec, newest: Option<&Spec>) -> Vec<Diagnostic> {
     let existing = newest.map(|newest| newest.dns.records.as_slice());
     let existing = existing.unwrap_or_default();
     let records = spec.dns.records.iter().enumerate();
     records
-        .filter_map(|(index, record)| finding(index, record).filter(|_| !existing.contains(record)))
+        .filter_map(|(index, record)| check_reachability(index, record).filter(|_| !existing.contains(record)))
         .collect()
 }
 
-fn finding(index: usize, record: &PublishedName) -> Option<Finding> {
+fn check_reachability(index: usize, record: &PublishedName) -> Option<Diagnostic> {
     let is_private_only = record
         .addresses
         .iter()
@@ -339,18 +339,18 @@ fn finding(index: usize, record: &PublishedName) -> Option<Finding> {
     };
     let path = format!("dns.records[{index}].health_check");
     let message = format!("Route 53 health checks cannot reach private addresses; {remedy}");
-    Some(Finding::new(path, message))
+    Some(Diagnostic::new(path, message))
 }
 
 /// Loads a spec and checks it as a proposal.
 #[cfg(test)]
 pub(super) fn propose(
     text: &str,
-    permission: Standing,
+    permission: SpecPermission,
     newest: Option<&Spec>,
-) -> Result<LoadedSpec, Findings> {
+) -> Result<LoadedSpec, Diagnostics> {
     let loaded = super::load(text)?;
-    examine(&loaded, permission, newest)?;
+    check_proposal(&loaded, permission, newest)?;
     Ok(loaded)
 }
 

@@ -5,11 +5,11 @@ fn spec(text: &str) -> Spec {
     load(text).unwrap_or_else(|error| panic!("{error}")).spec
 }
 
-fn refused(text: &str, permission: Standing, newest: Option<&Spec>) -> Vec<Finding> {
+fn proposal_errors(text: &str, permission: SpecPermission, newest: Option<&Spec>) -> Vec<Diagnostic> {
     propose(text, permission, newest).map_or_else(|diagnostics| diagnostics.0, |_| Vec::new())
 }
 
-fn routing(host: &str) -> String {
+fn spec_with_host(host: &str) -> String {
     let host = serde_json::to_string(host).unwrap();
     format!(
         "version: 1\nfrontends:\n- name: web\n  binds: [{{port: 80}}]\n  routes:\n  - {{host: {host}, backend: app}}\nbackends: [{{name: app}}]\n"
@@ -30,7 +30,7 @@ fn host_must_be_dns_name_or_ip_address() {
         "::1",
     ] {
         assert_eq!(
-            refused(&routing(host), Standing::MayApply, None),
+            proposal_errors(&spec_with_host(host), SpecPermission::Apply, None),
             [],
             "{host}"
         );
@@ -44,7 +44,7 @@ fn host_must_be_dns_name_or_ip_address() {
         ":",
         long.as_str(),
     ] {
-        let errors = refused(&routing(host), Standing::MayApply, None);
+        let errors = proposal_errors(&spec_with_host(host), SpecPermission::Apply, None);
         assert!(
             errors.len() == 1
                 && errors[0].path == "frontends[0].routes[0].host"
@@ -57,11 +57,11 @@ fn host_must_be_dns_name_or_ip_address() {
 
 #[test]
 fn stored_invalid_host_is_exempt() {
-    let stored = routing("example.com:80");
+    let stored = spec_with_host("example.com:80");
     let newest = spec(&stored);
-    assert_eq!(refused(&stored, Standing::MayApply, Some(&newest)), []);
-    let other = routing("example.com:81");
-    assert_eq!(refused(&other, Standing::MayApply, Some(&newest)).len(), 1);
+    assert_eq!(proposal_errors(&stored, SpecPermission::Apply, Some(&newest)), []);
+    let other = spec_with_host("example.com:81");
+    assert_eq!(proposal_errors(&other, SpecPermission::Apply, Some(&newest)).len(), 1);
 }
 
 const RAW: &str = "version: 1
@@ -82,7 +82,7 @@ fn viewer_cannot_introduce_raw_config() {
         "backends[0].raw[0]",
         "raw",
     ];
-    let errors = refused(RAW, Standing::MayLook, None);
+    let errors = proposal_errors(RAW, SpecPermission::Preview, None);
     let paths: Vec<_> = errors.iter().map(|diagnostic| diagnostic.path.as_str()).collect();
     assert_eq!(paths, expected);
     let first = &errors[0];
@@ -92,18 +92,18 @@ fn viewer_cannot_introduce_raw_config() {
             && first.message.contains("admin role"),
         "{first:?}"
     );
-    assert_eq!(refused(RAW, Standing::MayApply, None), []);
+    assert_eq!(proposal_errors(RAW, SpecPermission::Apply, None), []);
 
     let newest = spec(RAW);
     let changed = RAW.replace("port: 80", "port: 81");
-    assert_eq!(refused(&changed, Standing::MayLook, Some(&newest)), []);
+    assert_eq!(proposal_errors(&changed, SpecPermission::Preview, Some(&newest)), []);
     // A known line counts as new in another kind of section.
     let moved = RAW.replace("option redispatch", "option httplog");
-    let errors = refused(&moved, Standing::MayLook, Some(&newest));
+    let errors = proposal_errors(&moved, SpecPermission::Preview, Some(&newest));
     assert_eq!(errors[0].path, "backends[0].raw[0]");
     let haproxy_cfg = "version: 1\nhaproxy_cfg: |\n  global\n";
     assert_eq!(
-        refused(haproxy_cfg, Standing::MayLook, Some(&newest))[0].path,
+        proposal_errors(haproxy_cfg, SpecPermission::Preview, Some(&newest))[0].path,
         "haproxy_cfg"
     );
 }
@@ -112,12 +112,12 @@ fn viewer_cannot_introduce_raw_config() {
 fn viewer_cannot_change_template_inputs() {
     let text = "version: 1\nvars: {line: maxconn 5}\ntemplate: |\n  global\n    {{ vars.line }}\n";
     let newest = spec(text);
-    assert_eq!(refused(text, Standing::MayLook, Some(&newest)), []);
+    assert_eq!(proposal_errors(text, SpecPermission::Preview, Some(&newest)), []);
     let changed = text.replace("maxconn 5", "lua-load /x");
-    let errors = refused(&changed, Standing::MayLook, Some(&newest));
+    let errors = proposal_errors(&changed, SpecPermission::Preview, Some(&newest));
     assert_eq!((errors.len(), errors[0].path.as_str()), (1, "vars"));
-    assert_eq!(refused(&changed, Standing::MayApply, Some(&newest)), []);
-    let template = refused(text, Standing::MayLook, Some(&spec("version: 1")));
+    assert_eq!(proposal_errors(&changed, SpecPermission::Apply, Some(&newest)), []);
+    let template = proposal_errors(text, SpecPermission::Preview, Some(&spec("version: 1")));
     assert_eq!(template[0].path, "template");
 }
 
@@ -130,20 +130,20 @@ fn viewer_cannot_change_files_if_spec_loads_lua() {
         )
     };
     let plain = text("", "192.0.2.1");
-    assert_eq!(refused(&plain, Standing::MayLook, None), []);
+    assert_eq!(proposal_errors(&plain, SpecPermission::Preview, None), []);
     let newest = spec(&text("lua-load b.lua", "192.0.2.1"));
     let same = text("lua-load b.lua", "192.0.2.1");
-    assert_eq!(refused(&same, Standing::MayLook, Some(&newest)), []);
+    assert_eq!(proposal_errors(&same, SpecPermission::Preview, Some(&newest)), []);
     let changed = text("lua-load b.lua", "192.0.2.2");
-    let errors = refused(&changed, Standing::MayLook, Some(&newest));
+    let errors = proposal_errors(&changed, SpecPermission::Preview, Some(&newest));
     assert_eq!(errors[0].path, "files.a.lst");
-    assert_eq!(refused(&changed, Standing::MayApply, Some(&newest)), []);
+    assert_eq!(proposal_errors(&changed, SpecPermission::Apply, Some(&newest)), []);
 }
 
-fn findings(fields: &str, newest: Option<&Spec>) -> Vec<String> {
+fn health_check_errors(fields: &str, newest: Option<&Spec>) -> Vec<String> {
     let record = format!("{{zone: example.com, name: www.example.com{fields}}}");
     let text = format!("version: 1\ndns: {{records: [{record}]}}\n");
-    let errors = unreachable(&load(&text).unwrap().spec, newest);
+    let errors = unreachable_health_checks(&load(&text).unwrap().spec, newest);
     errors.iter().map(ToString::to_string).collect()
 }
 
@@ -151,38 +151,38 @@ fn findings(fields: &str, newest: Option<&Spec>) -> Vec<String> {
 fn health_check_of_private_addresses_is_rejected() {
     let check = "health_check: {port: 80}";
     let private_only = format!(", routing: multivalue, addresses: [private], {check}");
-    let errors = findings(&private_only, None);
+    let errors = health_check_errors(&private_only, None);
     assert!(errors[0].contains("cannot reach private addresses"), "{errors:?}");
     assert!(
         errors[0].contains("dns.records[0].health_check"),
         "{errors:?}"
     );
     let failover = "routing: {failover: {primary: [lb1]}}";
-    let errors = findings(
+    let errors = health_check_errors(
         &format!(", {failover}, addresses: [private], {check}"),
         None,
     );
     assert!(errors[0].contains("failover depends on the checks"), "{errors:?}");
     let both = format!(", routing: multivalue, addresses: [private, public], {check}");
-    assert_eq!(findings(&both, None), [""; 0]);
-    assert_eq!(findings(", addresses: [private]", None), [""; 0]);
+    assert_eq!(health_check_errors(&both, None), [""; 0]);
+    assert_eq!(health_check_errors(", addresses: [private]", None), [""; 0]);
 }
 
 #[test]
 fn stored_unreachable_health_check_is_exempt() {
     let record = "{zone: a.test, name: a.test, routing: multivalue, addresses: [private], health_check: {port: 80}}";
     let spec = load(&format!("version: 1\ndns: {{records: [{record}]}}\n")).unwrap();
-    assert_eq!(unreachable(&spec.spec, None).len(), 1);
-    assert_eq!(unreachable(&spec.spec, Some(&spec.spec)), []);
+    assert_eq!(unreachable_health_checks(&spec.spec, None).len(), 1);
+    assert_eq!(unreachable_health_checks(&spec.spec, Some(&spec.spec)), []);
 }
 
 #[test]
 fn viewer_cannot_introduce_a_hash_expression() {
     let text = "version: 1\nbackends: [{name: app, balance: 'hash env(SECRET)'}]\n";
-    let errors = refused(text, Standing::MayLook, None);
+    let errors = proposal_errors(text, SpecPermission::Preview, None);
     assert_eq!(errors[0].path, "backends[0].balance");
-    assert_eq!(refused(text, Standing::MayLook, Some(&spec(text))), []);
-    assert_eq!(refused(text, Standing::MayApply, None), []);
+    assert_eq!(proposal_errors(text, SpecPermission::Preview, Some(&spec(text))), []);
+    assert_eq!(proposal_errors(text, SpecPermission::Apply, None), []);
 }
 
 #[test]
@@ -196,10 +196,10 @@ fn embedded_private_key_is_rejected_unless_already_stored() {
         r#"{"key": "-----BEGIN PRIVATE KEY-----\nx\n-----END PRIVATE KEY-----\n"}"#,
     ] {
         let text = with_file(content);
-        let errors = refused(&text, Standing::MayApply, None);
+        let errors = proposal_errors(&text, SpecPermission::Apply, None);
         assert!(errors[0].message.contains("certificate put"), "{errors:?}");
-        assert_eq!(refused(&text, Standing::MayApply, Some(&spec(&text))), []);
+        assert_eq!(proposal_errors(&text, SpecPermission::Apply, Some(&spec(&text))), []);
     }
     let mention = with_file("if pem:find('-----BEGIN PRIVATE KEY-----') then end");
-    assert_eq!(refused(&mention, Standing::MayApply, None), []);
+    assert_eq!(proposal_errors(&mention, SpecPermission::Apply, None), []);
 }

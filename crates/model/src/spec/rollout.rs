@@ -11,7 +11,7 @@ use serde::de::{self, SeqAccess, Visitor};
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
 
 use super::TimeSpan;
-use crate::TextError;
+use crate::ParseValueError;
 use crate::name::NodeId;
 
 /// Rolls out each change in waves. The traffic of each wave is analysed before the next one begins.
@@ -50,7 +50,7 @@ const fn default_patience() -> TimeSpan {
 
 impl RolloutRules {
     /// The upper limit for `settle` and `patience`.
-    pub const LONGEST: Duration = Duration::from_secs(24 * 3_600);
+    pub const MAX_WAVE_DURATION: Duration = Duration::from_secs(24 * 3_600);
 }
 
 impl Default for RolloutRules {
@@ -127,15 +127,15 @@ impl fmt::Display for Times {
 }
 
 impl FromStr for Times {
-    type Err = TextError;
+    type Err = ParseValueError;
 
-    fn from_str(text: &str) -> Result<Self, TextError> {
+    fn from_str(text: &str) -> Result<Self, ParseValueError> {
         let number = text.strip_suffix('x').and_then(|text| text.parse().ok());
         let number = number.filter(|number| (1..=1_000).contains(number));
         let reason = "is not a multiplier: use an integer from 1 to 1000 followed by x, such as 2x";
         number
             .map(Self)
-            .ok_or_else(|| TextError::new(text, reason))
+            .ok_or_else(|| ParseValueError::new(text, reason))
     }
 }
 
@@ -185,13 +185,13 @@ impl Serialize for Wave {
 
 impl<'de> Deserialize<'de> for Wave {
     fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
-        deserializer.deserialize_any(Written)
+        deserializer.deserialize_any(WaveVisitor)
     }
 }
 
-struct Written;
+struct WaveVisitor;
 
-impl<'de> Visitor<'de> for Written {
+impl<'de> Visitor<'de> for WaveVisitor {
     type Value = Wave;
 
     fn expecting(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {

@@ -47,7 +47,7 @@ pub struct Route {
 
 impl Route {
     /// Returns whether the route has no conditions other than a host and a path prefix.
-    pub fn is_plain(&self) -> bool {
+    pub fn matches_only_host_and_path(&self) -> bool {
         let reduced = Self {
             host: self.host.clone(),
             path_prefix: self.path_prefix.clone(),
@@ -59,8 +59,8 @@ impl Route {
     }
 
     /// Returns whether the route matches every request.
-    pub fn is_always(&self) -> bool {
-        self.host.is_none() && self.path_prefix.is_none() && self.is_plain()
+    pub fn is_unconditional(&self) -> bool {
+        self.host.is_none() && self.path_prefix.is_none() && self.matches_only_host_and_path()
     }
 }
 

@@ -9,7 +9,7 @@ use http::uri::{Authority, Scheme};
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
-use super::Finding;
+use super::Diagnostic;
 
 /// A routing test: a request and its expected result. HAProxy evaluates it, without contacting servers, before a spec change is
 /// applied.
@@ -46,7 +46,7 @@ pub struct RouteTest {
 
 /// The protocol of a test request.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Speech {
+pub enum ClientProtocol {
     Http,
     Https,
     /// A plain TCP connection, without a request.
@@ -55,11 +55,11 @@ pub enum Speech {
 
 /// The parsed URL of a routing test.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Target {
-    pub speech: Speech,
+pub struct RequestTarget {
+    pub protocol: ClientProtocol,
     /// The host, without IPv6 brackets.
     pub host: String,
-    /// The value of the `Host` header, which includes the port unless that is the scheme's default.
+    /// The value of the `FailoverHost` header, which includes the port unless that is the scheme's default.
     pub authority: String,
     pub port: u16,
     /// The path and query.
@@ -68,10 +68,10 @@ pub struct Target {
 
 impl RouteTest {
     /// The maximum number of tests in a spec. They run before each change, and must finish within a second or two.
-    pub const MOST: usize = 10_000;
+    pub const MAX_COUNT: usize = 10_000;
 
     /// Creates a request for `url` without any expectations.
-    pub fn asking(url: impl Into<String>) -> Self {
+    pub fn for_url(url: impl Into<String>) -> Self {
         Self {
             url: url.into(),
             ..Self::default()
@@ -79,7 +79,7 @@ impl RouteTest {
     }
 
     /// Returns whether the test specifies an expected result.
-    pub fn expects_something(&self) -> bool {
+    pub fn has_expectation(&self) -> bool {
         self.backend.is_some()
             || self.status.is_some()
             || self.redirect.is_some()
@@ -90,15 +90,15 @@ impl RouteTest {
     ///
     /// # Errors
     /// Returns a message if the URL is invalid.
-    pub fn target(&self) -> Result<Target, String> {
+    pub fn target(&self) -> Result<RequestTarget, String> {
         const REMEDY: &str = "use a URL such as https://shop.example.com/cart";
         let url = &self.url;
         let invalid = |reason: &str| format!("{url:?} {reason}: {REMEDY}");
         let uri = Uri::from_str(url).map_err(|error| invalid(&format!("is not a valid URL ({error})")))?;
         let (protocol, default_port) = match uri.scheme() {
-            Some(scheme) if *scheme == Scheme::HTTP => (Speech::Http, Some(80)),
-            Some(scheme) if *scheme == Scheme::HTTPS => (Speech::Https, Some(443)),
-            Some(scheme) if scheme.as_str() == "tcp" => (Speech::Tcp, None),
+            Some(scheme) if *scheme == Scheme::HTTP => (ClientProtocol::Http, Some(80)),
+            Some(scheme) if *scheme == Scheme::HTTPS => (ClientProtocol::Https, Some(443)),
+            Some(scheme) if scheme.as_str() == "tcp" => (ClientProtocol::Tcp, None),
             _ => return Err(invalid("does not start with http://, https:// or tcp://")),
         };
         let authority = uri.authority().map(Authority::as_str).unwrap_or_default();
@@ -110,8 +110,8 @@ impl RouteTest {
         let port = port.ok_or_else(|| invalid("has no port"))?;
         let host = uri.host().unwrap_or_default();
         let is_default_port = default_port == Some(port);
-        Ok(Target {
-            speech: protocol,
+        Ok(RequestTarget {
+            protocol,
             host: host.trim_matches(['[', ']']).to_owned(),
             authority: if is_default_port { host } else { authority }.to_owned(),
             port,
@@ -123,10 +123,10 @@ impl RouteTest {
     }
 
     /// Validates the request. `prefix`, such as `tests[0].`, is prepended to the field names in diagnostics.
-    pub fn faults(&self, prefix: &str) -> Vec<Finding> {
+    pub fn validate(&self, prefix: &str) -> Vec<Diagnostic> {
         let mut diagnostics = Vec::new();
         let mut report = |field: &str, message: String| {
-            diagnostics.push(Finding::new(format!("{prefix}{field}"), message));
+            diagnostics.push(Diagnostic::new(format!("{prefix}{field}"), message));
         };
         if let Err(message) = self.target() {
             report("url", message);
@@ -161,11 +161,11 @@ mod tests {
 
     #[test]
     fn url_is_parsed_into_target() {
-        let target = |url| RouteTest::asking(url).target();
+        let target = |url| RouteTest::for_url(url).target();
         let cart = target("https://shop.example.com/cart?a=1").unwrap();
         assert_eq!(
-            (cart.speech, cart.port, cart.path.as_str()),
-            (Speech::Https, 443, "/cart?a=1")
+            (cart.protocol, cart.port, cart.path.as_str()),
+            (ClientProtocol::Https, 443, "/cart?a=1")
         );
         let ipv6 = target("http://[2001:db8::1]:8080").unwrap();
         assert_eq!(
@@ -176,7 +176,7 @@ mod tests {
             ),
             ("2001:db8::1", "[2001:db8::1]:8080", "/")
         );
-        assert_eq!(target("tcp://db:5432").unwrap().speech, Speech::Tcp);
+        assert_eq!(target("tcp://db:5432").unwrap().protocol, ClientProtocol::Tcp);
     }
 
     #[test]

@@ -33,7 +33,7 @@ pub struct FleetLimit {
 
 impl ServerLimit {
     /// Returns the limit for one load balancer. A share of a fleet-wide limit is at least 1.
-    pub fn share(self) -> u32 {
+    pub fn per_node(self) -> u32 {
         match self {
             Self::Each(limit) => limit,
             // 0 would mean no limit.
@@ -42,7 +42,7 @@ impl ServerLimit {
     }
 
     /// Returns the fleet-wide limit, or `None` for a limit per load balancer.
-    pub fn of_fleet(self) -> Option<u32> {
+    pub fn fleet_total(self) -> Option<u32> {
         match self {
             Self::Each(_) => None,
             Self::Fleet(limit) => Some(limit.fleet),
@@ -51,7 +51,7 @@ impl ServerLimit {
 
     /// Sets the number of load balancers that share a fleet-wide limit.
     #[must_use]
-    pub fn among(self, node_count: u32) -> Self {
+    pub fn shared_by(self, node_count: u32) -> Self {
         match self {
             Self::Each(_) => self,
             Self::Fleet(limit) => Self::Fleet(FleetLimit { among: node_count, ..limit }),
@@ -94,11 +94,11 @@ impl Spec {
     pub fn shared_limits(&self) -> impl Iterator<Item = (String, u32)> {
         let backends = self.backends.iter().enumerate();
         backends.flat_map(|(backend_index, backend)| {
-            let discovered = backend.discovered.maxconn.and_then(ServerLimit::of_fleet);
+            let discovered = backend.discovered.maxconn.and_then(ServerLimit::fleet_total);
             let discovered = discovered.map(|limit| (format!("backends[{backend_index}].discovered.maxconn"), limit));
             let servers = backend.servers.iter().enumerate();
             let servers = servers.filter_map(move |(index, server)| {
-                let limit = server.maxconn?.of_fleet()?;
+                let limit = server.maxconn?.fleet_total()?;
                 Some((format!("backends[{backend_index}].servers[{index}].maxconn"), limit))
             });
             discovered.into_iter().chain(servers)
@@ -106,7 +106,7 @@ impl Spec {
     }
 
     /// Returns whether the spec has fleet-wide connection or rate limits, which require the nodes to coordinate.
-    pub fn counts_over_fleet(&self) -> bool {
+    pub fn has_fleet_wide_limits(&self) -> bool {
         let mut limits = self.frontends.iter().flat_map(|frontend| &frontend.rate_limits);
         limits.any(|limit| limit.scope == RateScope::Fleet) || self.shared_limits().next().is_some()
     }
@@ -125,7 +125,7 @@ mod tests {
         };
         let shares = |maxconn: &str| {
             let limit = spec(maxconn).unwrap().spec.backends[0].servers[0].maxconn;
-            [0, 1, 3, 500].map(|nodes| limit.unwrap().among(nodes).share())
+            [0, 1, 3, 500].map(|nodes| limit.unwrap().shared_by(nodes).per_node())
         };
         assert_eq!(shares("200"), [200; 4]);
         assert_eq!(shares("{fleet: 200}"), [200, 200, 66, 1]);

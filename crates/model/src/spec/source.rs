@@ -9,7 +9,7 @@ use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
 use super::{ServerLimit, ServerTls, TimeSpan};
-use crate::TextError;
+use crate::ParseValueError;
 
 /// A service discovery source for a backend's servers. The leader queries it and replicates the result to every node.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
@@ -29,7 +29,7 @@ pub enum Source {
 
 impl Source {
     /// Returns whether the source's servers may have loopback addresses.
-    pub fn loopback(&self) -> bool {
+    pub fn allows_loopback(&self) -> bool {
         match self {
             Self::Ec2(source) => source.loopback,
             Self::Dns(source) => source.loopback,
@@ -165,15 +165,15 @@ pub struct DnsSource {
 pub struct Resolver(pub SocketAddr);
 
 impl TryFrom<String> for Resolver {
-    type Error = TextError;
+    type Error = ParseValueError;
 
-    fn try_from(text: String) -> Result<Self, TextError> {
+    fn try_from(text: String) -> Result<Self, ParseValueError> {
         let with_port = text.parse();
         let with_default_port = || text.parse().map(|address| SocketAddr::new(address, 53));
         with_port
             .or_else(|_| with_default_port())
             .map(Self)
-            .map_err(|_| TextError::new(&text, "is not a name server address: use an IP address with an optional port, such as \
+            .map_err(|_| ParseValueError::new(&text, "is not a name server address: use an IP address with an optional port, such as \
                  192.0.2.53:5353 or [2001:db8::53]:53"))
     }
 }

@@ -8,7 +8,7 @@ use schemars::JsonSchema;
 use serde::de::{self, Visitor};
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
 
-use crate::TextError;
+use crate::ParseValueError;
 
 /// The maximum value of an HAProxy timer (`INT_MAX` milliseconds: 24 days, 20 hours and 31 minutes).
 const MAX_MS: u128 = i32::MAX as u128;
@@ -58,11 +58,11 @@ impl fmt::Display for TimeSpan {
 }
 
 impl FromStr for TimeSpan {
-    type Err = TextError;
+    type Err = ParseValueError;
 
-    fn from_str(text: &str) -> Result<Self, TextError> {
+    fn from_str(text: &str) -> Result<Self, ParseValueError> {
         let invalid = || {
-            TextError::new(
+            ParseValueError::new(
                 text,
                 "is not a duration: use an integer and a unit (ms, s, m, h or d), such as 30s",
             )
@@ -82,7 +82,7 @@ impl FromStr for TimeSpan {
         let number: u64 = number.parse().map_err(|_| invalid())?;
         let ms = u128::from(number) * unit_ms;
         if ms > MAX_MS {
-            return Err(TextError::new(
+            return Err(ParseValueError::new(
                 text,
                 "is too long: the limit is 24d, except for command-line options that accept any \
                  number of whole days",
@@ -96,21 +96,21 @@ impl FromStr for TimeSpan {
 
 impl<'de> Deserialize<'de> for TimeSpan {
     fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
-        deserializer.deserialize_any(Written { are_seconds: false })
+        deserializer.deserialize_any(TimeSpanVisitor { defaults_to_seconds: false })
     }
 }
 
 /// Deserializes a duration for a field that is conventionally in seconds, such as a TTL, and so may omit the unit.
 pub(super) fn deserialize_seconds<'de, D: Deserializer<'de>>(deserializer: D) -> Result<TimeSpan, D::Error> {
-    deserializer.deserialize_any(Written { are_seconds: true })
+    deserializer.deserialize_any(TimeSpanVisitor { defaults_to_seconds: true })
 }
 
-struct Written {
+struct TimeSpanVisitor {
     /// Whether a number without a unit means seconds. Otherwise it is rejected.
-    are_seconds: bool,
+    defaults_to_seconds: bool,
 }
 
-impl Visitor<'_> for Written {
+impl Visitor<'_> for TimeSpanVisitor {
     type Value = TimeSpan;
 
     fn expecting(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
@@ -126,7 +126,7 @@ impl Visitor<'_> for Written {
 
     fn visit_u64<E: de::Error>(self, number: u64) -> Result<TimeSpan, E> {
         // 0 is the same in every unit.
-        match self.are_seconds || number == 0 {
+        match self.defaults_to_seconds || number == 0 {
             true => format!("{number}s").parse().map_err(E::custom),
             false => Err(E::custom(format_args!(
                 "{number} has no unit: use {number}s for seconds or {number}ms for milliseconds"

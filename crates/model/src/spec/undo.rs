@@ -11,13 +11,13 @@ use crate::Digest;
 ///
 /// An item's key is its path. For an entry without a name, such as a route, the key includes a digest of its content.
 #[derive(Debug, Clone, Default)]
-pub struct Items(BTreeMap<Key, Value>);
+pub struct SpecItems(BTreeMap<Key, Value>);
 
 type Key = (String, Option<Digest>);
 
-impl Items {
+impl SpecItems {
     /// Splits `spec` into its items.
-    pub fn of(spec: &Spec) -> Self {
+    pub fn from_spec(spec: &Spec) -> Self {
         let mut items = Self::default();
         items.add(
             String::new(),
@@ -91,7 +91,7 @@ impl Items {
 mod tests {
     use super::*;
 
-    fn items(routes: &[&str], servers: &[&str], timeout: &str) -> Items {
+    fn items(routes: &[&str], servers: &[&str], timeout: &str) -> SpecItems {
         let routes = routes
             .iter()
             .map(|host| format!("{{host: {host}, backend: app}}"));
@@ -103,7 +103,7 @@ mod tests {
             Vec::from_iter(routes).join(", "),
             Vec::from_iter(servers).join(", ")
         );
-        Items::of(&crate::spec::load(&text).unwrap().spec)
+        SpecItems::from_spec(&crate::spec::load(&text).unwrap().spec)
     }
 
     #[test]

@@ -20,16 +20,16 @@ mod requests;
 mod rollout;
 mod sources;
 
-pub use load_balancers::faults_of_load_balancer;
+pub use load_balancers::validate_load_balancer;
 
 use super::{
-    Backend, BindAddress, Cookie, ErrorPages, Finding, HealthCheck, HealthCheckType, Mode,
+    Backend, BindAddress, Cookie, ErrorPages, Diagnostic, HealthCheck, HealthCheckType, Mode,
     RouteTest, Server, ServerLimit, Spec, SpecFile,
 };
 
 /// Returns all validation errors in `spec`.
-pub(super) fn validate(spec: &Spec) -> Vec<Finding> {
-    let mut validator = Check::new(spec);
+pub(super) fn validate(spec: &Spec) -> Vec<Diagnostic> {
+    let mut validator = Validator::new(spec);
     validator.backends = backend_modes(spec);
     let mut global_lines = spec.global.raw.iter().flat_map(|text| text.lines());
     validator.has_global_log = global_lines.any(|line| line.split_whitespace().next() == Some("log"));
@@ -49,24 +49,24 @@ pub(super) fn validate(spec: &Spec) -> Vec<Finding> {
     validator.check_rollout();
     validator.check_tests();
     validator.check_certificates();
-    validator.findings.extend(collisions(spec));
+    validator.diagnostics.extend(name_and_bind_conflicts(spec));
     validator.check_load_balancers();
-    validator.findings
+    validator.diagnostics
 }
 
 /// Returns only the errors for duplicate section names and conflicting binds.
-pub fn collisions(spec: &Spec) -> Vec<Finding> {
-    let mut validator = Check::new(spec);
+pub fn name_and_bind_conflicts(spec: &Spec) -> Vec<Diagnostic> {
+    let mut validator = Validator::new(spec);
     validator.check_unique_names();
     validator.check_bind_conflicts();
-    validator.findings
+    validator.diagnostics
 }
 
 /// Returns whether the servers in `range` are valid, assuming that the others are. Server rules do not depend on the
 /// rest of the spec.
-pub(super) fn are_valid(servers: &[Arc<Server>], range: Range<usize>) -> bool {
+pub(super) fn servers_are_valid(servers: &[Arc<Server>], range: Range<usize>) -> bool {
     let empty = Spec::default();
-    let mut validator = Check::new(&empty);
+    let mut validator = Validator::new(&empty);
     let changed = servers.get(range).unwrap_or_default();
     for server in changed {
         validator.check_server("", server);
@@ -74,11 +74,11 @@ pub(super) fn are_valid(servers: &[Arc<Server>], range: Range<usize>) -> bool {
     let names: BTreeSet<_> = changed.iter().map(|server| server.name.as_str()).collect();
     let same_name = servers.iter();
     let same_name = same_name.filter(|server| names.contains(server.name.as_str()));
-    validator.findings.is_empty() && same_name.count() == changed.len()
+    validator.diagnostics.is_empty() && same_name.count() == changed.len()
 }
 
 /// Returns whether `name` is a valid DNS name, with or without a trailing dot.
-fn is_in_dns(name: &str) -> bool {
+fn is_dns_name(name: &str) -> bool {
     let name = name.strip_suffix('.').unwrap_or(name);
     let is_label = |label: &str| {
         let mut characters = label.chars();
@@ -100,42 +100,42 @@ fn backend_modes(spec: &Spec) -> BTreeMap<&str, Option<Mode>> {
 }
 
 /// Collects the errors in a spec. Each `check_*` method takes the path at which to report its errors.
-struct Check<'a> {
+struct Validator<'a> {
     spec: &'a Spec,
     backends: BTreeMap<&'a str, Option<Mode>>,
     /// Whether `global.raw` has a `log` line.
     has_global_log: bool,
-    findings: Vec<Finding>,
+    diagnostics: Vec<Diagnostic>,
 }
 
-impl<'a> Check<'a> {
+impl<'a> Validator<'a> {
     /// Creates a validator with no known backends.
     fn new(spec: &'a Spec) -> Self {
         Self {
             spec,
             backends: BTreeMap::new(),
             has_global_log: false,
-            findings: Vec::new(),
+            diagnostics: Vec::new(),
         }
     }
 
     fn error(&mut self, path: impl Into<String>, message: impl Into<String>) {
-        self.findings.push(Finding::new(path, message));
+        self.diagnostics.push(Diagnostic::new(path, message));
     }
 
     fn check_tests(&mut self) {
         let tests = &self.spec.tests;
-        if tests.len() > RouteTest::MOST {
+        if tests.len() > RouteTest::MAX_COUNT {
             let message = format!(
                 "too many tests: the limit is {}, because they run before every change",
-                RouteTest::MOST
+                RouteTest::MAX_COUNT
             );
             return self.error("tests", message);
         }
         for (index, test) in tests.iter().enumerate() {
             let path = format!("tests[{index}]");
-            self.findings.extend(test.faults(&format!("{path}.")));
-            if !test.expects_something() {
+            self.diagnostics.extend(test.validate(&format!("{path}.")));
+            if !test.has_expectation() {
                 let message =
                     "the test has no expected result: add `backend`, `status`, `redirect` or `response_headers`";
                 self.error(path, message);
@@ -174,7 +174,7 @@ impl<'a> Check<'a> {
                 );
             }
         }
-        if spec.template.is_some() && spec.counts_over_fleet() {
+        if spec.template.is_some() && spec.has_fleet_wide_limits() {
             let message = "`maxconn: {fleet: …}` and `scope: fleet` cannot be combined with a template: use \
                  limits per load balancer";
             self.error("template", message);
@@ -191,8 +191,8 @@ impl<'a> Check<'a> {
     fn check_files(&mut self) {
         for (name, file) in &self.spec.files {
             let path = format!("files.{name}");
-            let error = SpecFile::fault_of_name(name);
-            let content_error = || SpecFile::fault_of_content(file.text()?);
+            let error = SpecFile::name_error(name);
+            let content_error = || SpecFile::content_error(file.text()?);
             if let Some(error) = error.or_else(content_error) {
                 self.error(path, error);
             }
@@ -222,11 +222,11 @@ impl<'a> Check<'a> {
     fn check_backend(&mut self, path: &str, backend: &Backend) {
         self.check_name(&format!("{path}.name"), &backend.name);
         self.check_balance(&format!("{path}.balance"), &backend.balance);
-        if backend.hash_type.is_some() && !backend.hashes() {
+        if backend.hash_type.is_some() && !backend.uses_hashing() {
             let message = format!(
                 "{:?} is not a hash-based algorithm: remove `hash_type`, or set `balance` to one of {}",
                 backend.balance,
-                Backend::HASHES.join(", ")
+                Backend::HASH_ALGORITHMS.join(", ")
             );
             self.error(format!("{path}.hash_type"), message);
         }
@@ -425,7 +425,7 @@ impl<'a> Check<'a> {
     }
 
     fn check_server_limit(&mut self, path: &str, limit: Option<ServerLimit>) {
-        if limit.and_then(ServerLimit::of_fleet) == Some(0) {
+        if limit.and_then(ServerLimit::fleet_total) == Some(0) {
             let message = "0 would mean no limit: set the total for all load balancers, or remove `maxconn`";
             self.error(format!("{path}.maxconn.fleet"), message);
         }
@@ -452,8 +452,8 @@ impl<'a> Check<'a> {
         for (name, path) in sections {
             if let Some(first) = paths.get(name.as_str()) {
                 let message = format!("{name:?} is already the name of {first}: choose a unique name");
-                self.findings
-                    .push(Finding::new(format!("{path}.name"), message));
+                self.diagnostics
+                    .push(Diagnostic::new(format!("{path}.name"), message));
             } else {
                 paths.insert(name, path);
             }
@@ -480,7 +480,7 @@ impl<'a> Check<'a> {
                         "port {} on {address} is already bound by {first}: use another port or address",
                         bind.port
                     );
-                    self.findings.push(Finding::new(path.clone(), message));
+                    self.diagnostics.push(Diagnostic::new(path.clone(), message));
                 }
                 let first = || (bind.address, path.clone());
                 by_port.entry(bind.port).or_insert_with(first);
@@ -554,7 +554,7 @@ impl<'a> Check<'a> {
 }
 
 /// Returns the name among `known` that is closest to the misspelled `word`, if any is close.
-pub fn nearest<'a>(word: &str, known: impl Iterator<Item = &'a str>) -> Option<&'a str> {
+pub fn closest_match<'a>(word: &str, known: impl Iterator<Item = &'a str>) -> Option<&'a str> {
     // A comparison takes time proportional to the product of both lengths.
     let is_short = |name: &str| name.len() <= 128;
     let word = is_short(word).then(|| word.to_lowercase())?;

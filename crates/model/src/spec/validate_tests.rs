@@ -9,7 +9,7 @@ fn spec_with(frontend: &str, backend: &str) -> String {
     )
 }
 
-fn faults(text: &str) -> Vec<Finding> {
+fn errors(text: &str) -> Vec<Diagnostic> {
     load(text)
         .err()
         .map(|diagnostics| diagnostics.0)
@@ -97,7 +97,7 @@ fn each_rule_is_reported_at_its_path() {
         (spec_with("", "}\n- {name: web"), "backends[1].name"),
     ];
     for (text, path) in cases {
-        let paths: Vec<_> = faults(&text)
+        let paths: Vec<_> = errors(&text)
             .into_iter()
             .map(|diagnostic| diagnostic.path)
             .collect();
@@ -115,7 +115,7 @@ fn bind_conflict_names_both_binds() {
         - {name: a, binds: [{address: 192.0.2.1, port: 80}], default_backend: x}\n\
         - {name: b, binds: [{address: 192.0.2.2, port: 80}, {port: 80}], default_backend: x}\n\
         backends: [{name: x}]\n";
-    let diagnostics = faults(text);
+    let diagnostics = errors(text);
     assert_eq!(diagnostics.len(), 1, "{diagnostics:?}");
     assert_eq!(diagnostics[0].path, "frontends[1].binds[1]");
     assert!(diagnostics[0].message.contains("frontends[0].binds[0]"));
@@ -125,12 +125,12 @@ fn bind_conflict_names_both_binds() {
 fn route_may_refer_to_raw_backend() {
     let text = "version: 1\nraw: |\n  backend old\n    server a 127.0.0.1:1\n\
         frontends: [{name: a, binds: [{port: 80}], default_backend: old}]\n";
-    assert_eq!(faults(text), []);
+    assert_eq!(errors(text), []);
 }
 
 #[test]
 fn haproxy_cfg_excludes_generated_sections() {
-    assert_eq!(faults("version: 1\nhaproxy_cfg: |\n  global\n"), []);
-    let diagnostics = faults("version: 1\nhaproxy_cfg: |\n  global\nbackends: [{name: x}]\n");
+    assert_eq!(errors("version: 1\nhaproxy_cfg: |\n  global\n"), []);
+    let diagnostics = errors("version: 1\nhaproxy_cfg: |\n  global\nbackends: [{name: x}]\n");
     assert_eq!(diagnostics[0].path, "haproxy_cfg");
 }

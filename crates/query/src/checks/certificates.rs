@@ -2,20 +2,20 @@
 
 use std::time::Duration;
 
-use hafleet_model::ending::near_end;
+use hafleet_model::expiry::expiry_warning_period;
 use jiff::Timestamp;
 
-use super::{counted, of_verdicts};
+use super::{pluralize, from_verdicts};
 use crate::answer::{Answer, Datum, Standing};
-use crate::part::Asked;
+use crate::part::GatheredParts;
 use crate::v1::{CertificateEnd, CertificatesCheck};
-use crate::wire::moment;
+use crate::wire::parse_timestamp;
 
 const DAY_SECONDS: i64 = 86_400;
 
 impl CertificatesCheck {
     /// Returns the warning and critical thresholds for the remaining lifetime.
-    pub(super) fn limits(&self) -> [Duration; 2] {
+    pub(super) fn thresholds(&self) -> [Duration; 2] {
         [self.warn, self.crit].map(|limit| {
             let limit = limit.unwrap_or_default();
             limit.try_into().unwrap_or_default()
@@ -23,14 +23,14 @@ impl CertificatesCheck {
     }
 }
 
-pub(super) fn answer(gathered: &Asked, check: &CertificatesCheck) -> Answer {
-    let (thresholds, scale_by_lifetime, now) = (check.limits(), check.by_life, gathered.at);
+pub(super) fn answer(gathered: &GatheredParts, check: &CertificatesCheck) -> Answer {
+    let (thresholds, scale_by_lifetime, now) = (check.thresholds(), check.by_life, gathered.at);
     let verdicts: Vec<_> = gathered
         .parts
         .iter()
         .flat_map(|part| {
             let certificates = part.message.certificates.iter();
-            certificates.map(|certificate| part.verdict(judge(certificate, thresholds, scale_by_lifetime, now)))
+            certificates.map(|certificate| part.verdict(evaluate(certificate, thresholds, scale_by_lifetime, now)))
         })
         .collect();
     let total: u64 = gathered
@@ -44,10 +44,10 @@ pub(super) fn answer(gathered: &Asked, check: &CertificatesCheck) -> Answer {
         return Answer::unknown("", "no node reported a certificate");
     }
     let summary = match verdicts.len() {
-        0 if scale_by_lifetime => format!("none of {} expires soon", counted(total, "certificate")),
+        0 if scale_by_lifetime => format!("none of {} expires soon", pluralize(total, "certificate")),
         0 => format!(
             "{} valid for more than {limit_days} days",
-            counted(total, "certificate")
+            pluralize(total, "certificate")
         ),
         expiring => {
             let worst = verdicts
@@ -59,7 +59,7 @@ pub(super) fn answer(gathered: &Asked, check: &CertificatesCheck) -> Answer {
                 .map(|verdict| format!("; {}: {}", verdict.node_id, verdict.words));
             format!(
                 "{expiring} of {} need attention{}",
-                counted(total, "certificate"),
+                pluralize(total, "certificate"),
                 worst.unwrap_or_default()
             )
         }
@@ -69,7 +69,7 @@ pub(super) fn answer(gathered: &Asked, check: &CertificatesCheck) -> Answer {
         .iter()
         .flat_map(|part| &part.message.certificates);
     let days = certificates
-        .filter_map(|certificate| moment(certificate.not_after))
+        .filter_map(|certificate| parse_timestamp(certificate.not_after))
         .map(|end| days_until(end, now))
         .min();
     let mut performance = vec![Datum::count("certificates", total)];
@@ -77,7 +77,7 @@ pub(super) fn answer(gathered: &Asked, check: &CertificatesCheck) -> Answer {
         min: None,
         ..Datum::count("least_days", days)
     }));
-    of_verdicts(verdicts, summary, performance)
+    from_verdicts(verdicts, summary, performance)
 }
 
 fn days_until(end: Timestamp, now: Timestamp) -> i64 {
@@ -85,26 +85,26 @@ fn days_until(end: Timestamp, now: Timestamp) -> i64 {
 }
 
 /// Evaluates one certificate. With `scale_by_lifetime`, the thresholds shrink for short-lived certificates.
-fn judge(
+fn evaluate(
     certificate: &CertificateEnd,
     [warn, crit]: [Duration; 2],
     scale_by_lifetime: bool,
     now: Timestamp,
 ) -> (Standing, String) {
     let name = &certificate.name;
-    let Some(not_after) = moment(certificate.not_after) else {
+    let Some(not_after) = parse_timestamp(certificate.not_after) else {
         return (
             Standing::Unknown,
             format!("certificate {name} cannot be read"),
         );
     };
-    let lifetime = moment(certificate.not_before).filter(|_| scale_by_lifetime);
+    let lifetime = parse_timestamp(certificate.not_before).filter(|_| scale_by_lifetime);
     let lifetime = lifetime.and_then(|not_before| Duration::try_from(not_after.duration_since(not_before)).ok());
     let (warn, crit) = lifetime.map_or((warn, crit), |lifetime| {
-        (near_end(lifetime, warn), near_end(lifetime, crit * 3) / 3)
+        (expiry_warning_period(lifetime, warn), expiry_warning_period(lifetime, crit * 3) / 3)
     });
     let expires_within = |limit: Duration| not_after <= now + limit;
-    let days = counted(
+    let days = pluralize(
         u64::try_from(days_until(not_after, now)).unwrap_or_default(),
         "day",
     );

@@ -1,11 +1,11 @@
 //! The `connections` check: the total number of client connections across all load balancers.
 
-use super::{counted, of_verdicts};
+use super::{pluralize, from_verdicts};
 use crate::answer::{Answer, Datum, Standing};
-use crate::part::{Asked, Part};
+use crate::part::{GatheredParts, Part};
 use crate::v1::ConnectionsCheck;
 
-pub(super) fn answer(gathered: &Asked, check: &ConnectionsCheck) -> Answer {
+pub(super) fn answer(gathered: &GatheredParts, check: &ConnectionsCheck) -> Answer {
     let (warn, crit) = (check.warn, check.crit);
     let current = |part: &Part| part.connections().unwrap_or_default();
     let sum = gathered.parts.iter().map(current).fold(0, u64::saturating_add);
@@ -20,7 +20,7 @@ pub(super) fn answer(gathered: &Asked, check: &ConnectionsCheck) -> Answer {
         Standing::Ok
     };
     let verdicts = gathered.parts.iter().map(|part| {
-        let total = counted(current(part), "connection");
+        let total = pluralize(current(part), "connection");
         let message = match part.message.old_connections {
             0 => total,
             old => format!("{total}, including {old} on old processes"),
@@ -35,10 +35,10 @@ pub(super) fn answer(gathered: &Asked, check: &ConnectionsCheck) -> Answer {
     };
     let summary = format!(
         "{} on {}",
-        counted(sum, "connection"),
-        counted(gathered.parts.len() as u64, "load balancer")
+        pluralize(sum, "connection"),
+        pluralize(gathered.parts.len() as u64, "load balancer")
     );
-    let answer = of_verdicts(verdicts.collect(), summary, vec![datum]);
+    let answer = from_verdicts(verdicts.collect(), summary, vec![datum]);
     Answer {
         standing: standing.into(),
         ..answer

@@ -1,11 +1,11 @@
 //! The `converged` check: whether every node runs the latest spec and endpoints.
 
-use super::{counted, of_standing, of_verdicts};
+use super::{pluralize, count_standing, from_verdicts};
 use crate::answer::{Answer, Datum, Standing};
-use crate::part::Asked;
+use crate::part::GatheredParts;
 use crate::v1::NodePart;
 
-pub(super) fn answer(gathered: &Asked) -> Answer {
+pub(super) fn answer(gathered: &GatheredParts) -> Answer {
     let newest = &gathered.newest_revision;
     if newest.is_empty() {
         return Answer::unknown("", "no node has a spec yet");
@@ -13,12 +13,12 @@ pub(super) fn answer(gathered: &Asked) -> Answer {
     let verdicts: Vec<_> = gathered
         .parts
         .iter()
-        .map(|part| part.verdict(judge(&part.message, newest, &gathered.newest_endpoints)))
+        .map(|part| part.verdict(evaluate(&part.message, newest, &gathered.newest_endpoints)))
         .collect();
-    let converged = of_standing(&verdicts, Standing::Ok);
+    let converged = count_standing(&verdicts, Standing::Ok);
     let total = verdicts.len();
     let summary = if converged == total {
-        format!("revision {newest} is running on {}", counted(total as u64, "load balancer"))
+        format!("revision {newest} is running on {}", pluralize(total as u64, "load balancer"))
     } else {
         format!("revision {newest} is running on {converged} of {total} load balancers")
     };
@@ -26,10 +26,10 @@ pub(super) fn answer(gathered: &Asked) -> Answer {
         max: Some(i64::try_from(total).unwrap_or(i64::MAX)),
         ..Datum::count("converged", converged)
     };
-    of_verdicts(verdicts, summary, vec![datum])
+    from_verdicts(verdicts, summary, vec![datum])
 }
 
-fn judge(node: &NodePart, newest: &str, newest_endpoints: &str) -> (Standing, String) {
+fn evaluate(node: &NodePart, newest: &str, newest_endpoints: &str) -> (Standing, String) {
     if !node.apply_error.is_empty() {
         return (Standing::Critical, node.apply_error.clone());
     }

@@ -1,14 +1,14 @@
 //! The `health` check: the problems that `hafleet status` reports.
 
-use super::{counted, of_verdicts};
+use super::{pluralize, from_verdicts};
 use crate::answer::{Answer, Datum, Standing};
-use crate::part::Asked;
+use crate::part::GatheredParts;
 use crate::problem::{Level, Problem};
 
 impl Answer {
     /// Turns a `health` result into a result named `check`, which covers only the problems whose IDs start with
     /// `prefix`.
-    pub fn about(self, check: &str, prefix: &str) -> Self {
+    pub fn filter_problems(self, check: &str, prefix: &str) -> Self {
         let is_known = self.standing().is_known();
         let problems = self.problems.into_iter().map(Problem::from);
         let problems: Vec<_> = problems
@@ -25,18 +25,18 @@ impl Answer {
         Self {
             check: check.to_owned(),
             missing: self.missing,
-            ..of_problems(problems)
+            ..from_problems(problems)
         }
     }
 }
 
 /// Summarises the problems that the responding agent has already detected and put into the parts.
-pub(super) fn answer(gathered: &Asked) -> Answer {
+pub(super) fn answer(gathered: &GatheredParts) -> Answer {
     let reported = gathered.parts.iter().filter_map(|part| part.problems.clone());
-    of_problems(reported.flatten().collect())
+    from_problems(reported.flatten().collect())
 }
 
-fn of_problems(problems: Vec<Problem>) -> Answer {
+fn from_problems(problems: Vec<Problem>) -> Answer {
     let count_level = |level| {
         let matching = problems.iter().filter(|problem| problem.level == level);
         matching.count() as u64
@@ -44,11 +44,11 @@ fn of_problems(problems: Vec<Problem>) -> Answer {
     let (critical, warnings) = (count_level(Level::Critical), count_level(Level::Warning));
     let summary = match (critical, warnings) {
         (0, 0) => "no problems".to_owned(),
-        (0, warnings) => format!("{}, no client impact", counted(warnings, "warning")),
-        (critical, _) => format!("{} affecting clients", counted(critical, "critical problem")),
+        (0, warnings) => format!("{}, no client impact", pluralize(warnings, "warning")),
+        (critical, _) => format!("{} affecting clients", pluralize(critical, "critical problem")),
     };
     let standings = problems.iter().map(|problem| problem.level.standing());
-    let standing = standings.fold(Standing::Ok, Standing::and);
+    let standing = standings.fold(Standing::Ok, Standing::worst);
     let performance = vec![
         Datum::count("critical", critical),
         Datum::count("warnings", warnings),
@@ -56,6 +56,6 @@ fn of_problems(problems: Vec<Problem>) -> Answer {
     Answer {
         standing: standing.into(),
         problems: problems.into_iter().map(Into::into).collect(),
-        ..of_verdicts(Vec::new(), summary, performance)
+        ..from_verdicts(Vec::new(), summary, performance)
     }
 }

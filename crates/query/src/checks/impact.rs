@@ -1,12 +1,12 @@
 //! The `restart-impact` check: the effect on their backends of restarting several servers at the same time.
 
-use super::{counted, of_verdicts};
+use super::{pluralize, from_verdicts};
 use crate::answer::{Answer, Datum, Standing, Verdict};
-use crate::part::{Asked, Part};
+use crate::part::{GatheredParts, Part};
 use crate::server::ServerState;
 use crate::tally::{Tally, count, total};
 
-pub(super) fn answer(gathered: &Asked, servers: &[String]) -> Answer {
+pub(super) fn answer(gathered: &GatheredParts, servers: &[String]) -> Answer {
     let names = servers.join(", ");
     if gathered.lacks_backends() {
         return Answer::unknown("", format!("no load balancer has a server named {names}"));
@@ -15,7 +15,7 @@ pub(super) fn answer(gathered: &Asked, servers: &[String]) -> Answer {
     let backends_with = |standing| {
         let mut backends: Vec<_> = gathered
             .tallies()
-            .filter(|tally| judge(tally).0 == standing)
+            .filter(|tally| evaluate(tally).0 == standing)
             .map(|tally| tally.backend.as_str())
             .collect();
         backends.sort_unstable();
@@ -50,7 +50,7 @@ pub(super) fn answer(gathered: &Asked, servers: &[String]) -> Answer {
         .flat_map(|part| &part.message.tallies)
         .map(|tally| count(&tally.remaining_active, ServerState::Up));
     let remaining = Datum::count("least_left", remaining.min().unwrap_or_default());
-    of_verdicts(verdicts, summary, vec![remaining])
+    from_verdicts(verdicts, summary, vec![remaining])
 }
 
 fn verdicts(part: &Part) -> Vec<Verdict> {
@@ -58,12 +58,12 @@ fn verdicts(part: &Part) -> Vec<Verdict> {
         return vec![part.verdict((Standing::Ok, "has none of these servers".to_owned()))];
     }
     let tallies = part.message.tallies.iter();
-    tallies.map(|tally| part.verdict(judge(tally))).collect()
+    tallies.map(|tally| part.verdict(evaluate(tally))).collect()
 }
 
 /// Compares a backend before and after the restart. A backend that is already down is CRITICAL too, even though the
 /// restart does not make it worse.
-pub(super) fn judge(tally: &Tally) -> (Standing, String) {
+pub(super) fn evaluate(tally: &Tally) -> (Standing, String) {
     use ServerState::{GoingDown, Unchecked, Up};
     let Tally {
         backend,
@@ -87,7 +87,7 @@ pub(super) fn judge(tally: &Tally) -> (Standing, String) {
     if backups > 0 {
         return (
             Standing::Warning,
-            format!("{change}, and {} to take over", counted(backups, "backup")),
+            format!("{change}, and {} to take over", pluralize(backups, "backup")),
         );
     }
     if unchecked > 0 {
@@ -95,7 +95,7 @@ pub(super) fn judge(tally: &Tally) -> (Standing, String) {
             Standing::Unknown,
             format!(
                 "{change}, and {} without health checks",
-                counted(unchecked, "other server")
+                pluralize(unchecked, "other server")
             ),
         );
     }
@@ -103,7 +103,7 @@ pub(super) fn judge(tally: &Tally) -> (Standing, String) {
         0 => String::new(),
         failing => format!(
             ", and {} with failing health checks",
-            counted(failing, "other server")
+            pluralize(failing, "other server")
         ),
     };
     (Standing::Critical, format!("{change}{failing}"))

@@ -16,8 +16,8 @@ use std::str::FromStr;
 
 use jiff::Timestamp;
 
-use crate::answer::{Answer, Datum, MOST_VERDICTS, Standing, Verdict};
-use crate::part::{Asked, Part, Wanted};
+use crate::answer::{Answer, Datum, MAX_VERDICTS, Standing, Verdict};
+use crate::part::{GatheredParts, Part, PartRequest};
 use crate::suggestion::suggestion;
 use crate::tally::Tally;
 pub use crate::v1::check_request::Check;
@@ -40,16 +40,16 @@ impl Check {
     }
 
     /// Returns the data that the check needs from each load balancer at time `now`.
-    pub fn wanted(&self, now: Timestamp) -> Wanted {
-        let mut request = Wanted::default();
+    pub fn part_request(&self, now: Timestamp) -> PartRequest {
+        let mut request = PartRequest::default();
         match self {
             Self::RollingRestart(RollingRestartCheck { backend, .. })
             | Self::Up(UpCheck { backend, .. }) => request.backend = Some(backend.clone()),
             Self::RestartImpact(check) => request.servers.clone_from(&check.servers),
             Self::Converged(_) | Self::Health(_) => {}
-            Self::Connections(_) => request.figures = true,
+            Self::Connections(_) => request.counters = true,
             Self::Certificates(check) => {
-                let [warn, crit] = check.limits();
+                let [warn, crit] = check.thresholds();
                 request.certificates_until = Some(now + warn.max(crit));
             }
             Self::Security(_) => request.problems = true,
@@ -59,7 +59,7 @@ impl Check {
 
     /// Combines the nodes' parts into a result (the reduce step). If more than `allow_missing` nodes are missing, the
     /// result is UNKNOWN unless it is already CRITICAL.
-    pub fn answer(&self, gathered: &Asked, allow_missing: u32) -> Answer {
+    pub fn answer(&self, gathered: &GatheredParts, allow_missing: u32) -> Answer {
         let mut answer = match self {
             Self::RollingRestart(check) => restart::answer(gathered, check),
             Self::RestartImpact(check) => impact::answer(gathered, &check.servers),
@@ -72,8 +72,8 @@ impl Check {
         };
         answer.check = self.name().to_owned();
         answer.missing.clone_from(&gathered.missing);
-        if let Some(reason) = gathered.is_too_few(allow_missing) {
-            let standing = answer.standing().and(Standing::Unknown);
+        if let Some(reason) = gathered.missing_nodes_error(allow_missing) {
+            let standing = answer.standing().worst(Standing::Unknown);
             if standing == Standing::Unknown {
                 answer.summary = reason;
             } else {
@@ -86,14 +86,14 @@ impl Check {
 }
 
 /// Builds a result with the worst status of `verdicts`, which it lists from most to least severe.
-fn of_verdicts(mut verdicts: Vec<Verdict>, summary: String, performance: Vec<Datum>) -> Answer {
+fn from_verdicts(mut verdicts: Vec<Verdict>, summary: String, performance: Vec<Datum>) -> Answer {
     let standing = verdicts
         .iter()
         .map(Verdict::standing)
-        .fold(Standing::Ok, Standing::and);
-    verdicts.sort_by_key(|verdict| Reverse(verdict.standing().weight()));
-    let omitted = verdicts.len().saturating_sub(MOST_VERDICTS);
-    verdicts.truncate(MOST_VERDICTS);
+        .fold(Standing::Ok, Standing::worst);
+    verdicts.sort_by_key(|verdict| Reverse(verdict.standing().severity()));
+    let omitted = verdicts.len().saturating_sub(MAX_VERDICTS);
+    verdicts.truncate(MAX_VERDICTS);
     Answer {
         standing: standing.into(),
         summary,
@@ -105,8 +105,8 @@ fn of_verdicts(mut verdicts: Vec<Verdict>, summary: String, performance: Vec<Dat
 }
 
 /// Evaluates `backend` on each load balancer. If none has the backend, returns an UNKNOWN result as the error.
-fn on_backend(
-    gathered: &Asked,
+fn backend_verdicts(
+    gathered: &GatheredParts,
     backend: &str,
     evaluate: impl Fn(&Tally) -> (Standing, String),
 ) -> Result<Vec<Verdict>, Box<Answer>> {
@@ -137,7 +137,7 @@ fn on_backend(
     Ok(gathered.parts.iter().map(verdict).collect())
 }
 
-fn of_standing(verdicts: &[Verdict], standing: Standing) -> usize {
+fn count_standing(verdicts: &[Verdict], standing: Standing) -> usize {
     verdicts
         .iter()
         .filter(|verdict| verdict.standing() == standing)
@@ -145,7 +145,7 @@ fn of_standing(verdicts: &[Verdict], standing: Standing) -> usize {
 }
 
 /// Formats a count with its noun: "1 server", "2 servers".
-fn counted(count: impl Into<u64>, noun: &str) -> String {
+fn pluralize(count: impl Into<u64>, noun: &str) -> String {
     let count = count.into();
     if count == 1 {
         format!("1 {noun}")
@@ -156,31 +156,31 @@ fn counted(count: impl Into<u64>, noun: &str) -> String {
 
 /// A proportion from 0% to 100%, written as `80%` or `0.8`. It is stored in millionths, so that comparisons are exact.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub struct Share(u32);
+pub struct Percentage(u32);
 
-const WHOLE: u32 = 1_000_000;
+const MILLION: u32 = 1_000_000;
 
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error("{found:?} is not a percentage; expected 0% to 100%, or 0 to 1")]
-pub struct ShareError {
+pub struct PercentageError {
     found: String,
 }
 
-impl Share {
+impl Percentage {
     /// Creates a percentage from a fraction.
     ///
     /// # Errors
     /// Fails if `fraction` is NaN or outside 0 to 1.
-    pub fn new(fraction: f64) -> Result<Self, ShareError> {
+    pub fn new(fraction: f64) -> Result<Self, PercentageError> {
         if (0.0..=1.0).contains(&fraction) {
             #[expect(
                 clippy::cast_possible_truncation,
                 clippy::cast_sign_loss,
                 reason = "the value is between 0 and 1,000,000"
             )]
-            return Ok(Self((fraction * f64::from(WHOLE)).round() as u32));
+            return Ok(Self((fraction * f64::from(MILLION)).round() as u32));
         }
-        Err(ShareError {
+        Err(PercentageError {
             found: fraction.to_string(),
         })
     }
@@ -188,7 +188,7 @@ impl Share {
     /// Returns this percentage of `total`, rounded up.
     pub fn of(self, total: u32) -> u32 {
         let product = u64::from(self.0) * u64::from(total);
-        u32::try_from(product.div_ceil(u64::from(WHOLE))).unwrap_or(u32::MAX)
+        u32::try_from(product.div_ceil(u64::from(MILLION))).unwrap_or(u32::MAX)
     }
 
     pub fn millionths(self) -> u32 {
@@ -199,21 +199,21 @@ impl Share {
     ///
     /// # Errors
     /// Fails if the value exceeds 1,000,000.
-    pub fn from_millionths(millionths: u32) -> Result<Self, ShareError> {
-        if millionths <= WHOLE {
+    pub fn from_millionths(millionths: u32) -> Result<Self, PercentageError> {
+        if millionths <= MILLION {
             return Ok(Self(millionths));
         }
-        Err(ShareError {
+        Err(PercentageError {
             found: format!("{millionths} millionths"),
         })
     }
 }
 
-impl FromStr for Share {
-    type Err = ShareError;
+impl FromStr for Percentage {
+    type Err = PercentageError;
 
-    fn from_str(text: &str) -> Result<Self, ShareError> {
-        let invalid = || ShareError {
+    fn from_str(text: &str) -> Result<Self, PercentageError> {
+        let invalid = || PercentageError {
             found: text.to_owned(),
         };
         let (number, scale) = match text.strip_suffix('%') {
@@ -225,7 +225,7 @@ impl FromStr for Share {
     }
 }
 
-impl fmt::Display for Share {
+impl fmt::Display for Percentage {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "{}%", f64::from(self.0) / 10_000.0)
     }
@@ -233,22 +233,22 @@ impl fmt::Display for Share {
 
 impl LeastServers {
     /// Returns the minimum number of servers out of `total`. Percentages are rounded up.
-    pub fn of(&self, total: u32) -> u32 {
+    pub fn resolve(&self, total: u32) -> u32 {
         match self.least {
             Some(Least::Count(count)) => count,
-            Some(Least::Millionths(millionths)) => Share(millionths).of(total),
+            Some(Least::Millionths(millionths)) => Percentage(millionths).of(total),
             None => 0,
         }
     }
 }
 
 impl FromStr for LeastServers {
-    type Err = ShareError;
+    type Err = PercentageError;
 
-    fn from_str(text: &str) -> Result<Self, ShareError> {
+    fn from_str(text: &str) -> Result<Self, PercentageError> {
         let least = match text.parse() {
             Ok(count) => Least::Count(count),
-            Err(_) => Least::Millionths(text.parse::<Share>()?.millionths()),
+            Err(_) => Least::Millionths(text.parse::<Percentage>()?.millionths()),
         };
         Ok(Self { least: Some(least) })
     }

@@ -1,26 +1,26 @@
 //! The `rolling-restart` check: whether a backend can tolerate a rolling restart.
 
-use super::{Share, counted, of_standing, of_verdicts, on_backend};
+use super::{Percentage, pluralize, count_standing, from_verdicts, backend_verdicts};
 use crate::answer::{Answer, Datum, Standing};
-use crate::part::Asked;
+use crate::part::GatheredParts;
 use crate::server::ServerState;
 use crate::tally::{Tally, count, total};
 use crate::v1::RollingRestartCheck;
 
-pub(super) fn answer(gathered: &Asked, check: &RollingRestartCheck) -> Answer {
+pub(super) fn answer(gathered: &GatheredParts, check: &RollingRestartCheck) -> Answer {
     let (backend, at_a_time) = (&check.backend, check.at_a_time);
-    let min_up = Share(check.min_up_millionths);
-    let verdicts = match on_backend(gathered, backend, |tally| judge(tally, at_a_time, min_up)) {
+    let min_up = Percentage(check.min_up_millionths);
+    let verdicts = match backend_verdicts(gathered, backend, |tally| evaluate(tally, at_a_time, min_up)) {
         Ok(verdicts) => verdicts,
         Err(answer) => return *answer,
     };
-    let critical = of_standing(&verdicts, Standing::Critical);
-    let unknown = of_standing(&verdicts, Standing::Unknown);
+    let critical = count_standing(&verdicts, Standing::Critical);
+    let unknown = count_standing(&verdicts, Standing::Unknown);
     let restart = format!("a rolling restart of {backend} ({at_a_time} at a time, {min_up} up)");
     let summary = match (critical, unknown) {
         (0, 0) => format!(
             "{} can tolerate {restart}",
-            counted(verdicts.len() as u64, "load balancer")
+            pluralize(verdicts.len() as u64, "load balancer")
         ),
         (0, unknown) => format!(
             "{unknown} of {} load balancers cannot determine whether {restart} is safe",
@@ -37,24 +37,24 @@ pub(super) fn answer(gathered: &Asked, check: &RollingRestartCheck) -> Answer {
         max: Some(i64::from(max_total)),
         ..Datum::count("least_up", least_up)
     };
-    of_verdicts(verdicts, summary, vec![up])
+    from_verdicts(verdicts, summary, vec![up])
 }
 
 /// Evaluates whether enough active servers stay up while `at_a_time` of them restart.
 ///
 /// Only `UP` counts as up. Servers that are failing checks or draining do not, and neither do backups, which receive
 /// traffic only when no active server does. The result is UNKNOWN if it depends on servers without health checks.
-pub(super) fn judge(tally: &Tally, at_a_time: u32, min_up: Share) -> (Standing, String) {
+pub(super) fn evaluate(tally: &Tally, at_a_time: u32, min_up: Percentage) -> (Standing, String) {
     let (active, up) = (tally.total(), tally.up());
     let needed = min_up.of(active).max(1);
     let unchecked = count(&tally.active, ServerState::Unchecked);
     let remaining = up.saturating_sub(at_a_time);
     let remaining_at_best = (up + unchecked).saturating_sub(at_a_time);
-    let exceptions = tally.exceptions();
+    let exceptions = tally.not_up_suffix();
     if active == 0 {
         let backups = match total(&tally.backup) {
             0 => String::new(),
-            backups => format!(" (not counting {})", counted(backups, "backup")),
+            backups => format!(" (not counting {})", pluralize(backups, "backup")),
         };
         (
             Standing::Critical,
@@ -66,7 +66,7 @@ pub(super) fn judge(tally: &Tally, at_a_time: u32, min_up: Share) -> (Standing, 
             format!("{up} of {active} up, {remaining} during a restart, {needed} needed{exceptions}"),
         )
     } else if remaining_at_best >= needed {
-        let unchecked = counted(unchecked, "server");
+        let unchecked = pluralize(unchecked, "server");
         (
             Standing::Unknown,
             format!(

@@ -1,13 +1,13 @@
 //! The `security` check: missing protections. Each node audits itself, and a node that cannot is UNKNOWN rather than
 //! OK.
 
-use super::{counted, of_verdicts};
+use super::{pluralize, from_verdicts};
 use crate::answer::{Answer, Datum, Standing};
-use crate::part::{Asked, Part};
+use crate::part::{GatheredParts, Part};
 use crate::problem::{Level, Problem};
 
-pub(super) fn answer(gathered: &Asked) -> Answer {
-    let verdicts = gathered.parts.iter().map(|part| part.verdict(judge(part)));
+pub(super) fn answer(gathered: &GatheredParts) -> Answer {
+    let verdicts = gathered.parts.iter().map(|part| part.verdict(evaluate(part)));
     let reported = gathered.parts.iter().filter_map(|part| part.problems.clone());
     let problems = Problem::merge(reported.flatten());
     let count_level = |level| {
@@ -17,7 +17,7 @@ pub(super) fn answer(gathered: &Asked) -> Answer {
             .count()
     };
     let (critical, warnings) = (count_level(Level::Critical), count_level(Level::Warning));
-    let nodes = counted(gathered.parts.len() as u64, "node");
+    let nodes = pluralize(gathered.parts.len() as u64, "node");
     let summary = match critical + warnings {
         0 => format!("no known security problems on {nodes}"),
         1 => format!("1 security problem on {nodes}"),
@@ -29,11 +29,11 @@ pub(super) fn answer(gathered: &Asked) -> Answer {
     ];
     Answer {
         problems: problems.into_iter().map(Into::into).collect(),
-        ..of_verdicts(verdicts.collect(), summary, performance)
+        ..from_verdicts(verdicts.collect(), summary, performance)
     }
 }
 
-fn judge(part: &Part) -> (Standing, String) {
+fn evaluate(part: &Part) -> (Standing, String) {
     match &part.problems {
         None => (
             Standing::Unknown,
@@ -49,7 +49,7 @@ fn judge(part: &Part) -> (Standing, String) {
                 true => "no known security problems".to_owned(),
                 false => ids.join(", "),
             };
-            (standings.fold(Standing::Ok, Standing::and), message)
+            (standings.fold(Standing::Ok, Standing::worst), message)
         }
     }
 }

@@ -3,7 +3,7 @@ use std::time::Duration;
 
 use super::*;
 use crate::answer::Missing;
-use crate::part::Reading;
+use crate::part::NodeReading;
 use crate::problem::{Level, Problem};
 use crate::server::ServerState as S;
 use crate::statistics::Statistics;
@@ -51,15 +51,15 @@ fn missing(lb: &str) -> Missing {
     }
 }
 
-fn asked(parts: Vec<Part>, missing: Vec<Missing>) -> Asked {
-    Asked {
+fn gathered_parts(parts: Vec<Part>, missing: Vec<Missing>) -> GatheredParts {
+    GatheredParts {
         parts,
         missing,
-        ..Asked::default()
+        ..GatheredParts::default()
     }
 }
 
-fn share(text: &str) -> Share {
+fn percentage(text: &str) -> Percentage {
     text.parse().unwrap()
 }
 
@@ -99,7 +99,7 @@ fn rolling_restart_counts_only_servers_confirmed_up() {
         (&[(S::Up, 4)], &[], 1, "80%", Critical),
         (&[(S::Up, 5)], &[], 1, "80%", Ok),
     ] {
-        let (standing, message) = restart::judge(&tally(active, backup), at_a_time, share(min_up));
+        let (standing, message) = restart::evaluate(&tally(active, backup), at_a_time, percentage(min_up));
         assert_eq!(
             standing, expected,
             "{active:?} {backup:?} {at_a_time} {min_up}: {message}"
@@ -128,7 +128,7 @@ fn backend_is_up_if_a_checked_active_server_is_up() {
         (&[(S::Draining, 2)], &[], Critical),
         (&[], &[], Critical),
     ] {
-        let (standing, message) = up::judge(&tally(active, backup));
+        let (standing, message) = up::evaluate(&tally(active, backup));
         assert_eq!(standing, expected, "{active:?} {backup:?}: {message}");
     }
 }
@@ -151,56 +151,56 @@ fn restart_impact_depends_on_the_remaining_servers() {
             remaining_backup: servers(backup),
             ..tally(&[(S::Up, 5)], &[])
         };
-        let (standing, message) = impact::judge(&tally);
+        let (standing, message) = impact::evaluate(&tally);
         assert_eq!(standing, expected, "{active:?} {backup:?}: {message}");
     }
 }
 
-fn restartable(parts: Vec<Part>, missing_nodes: Vec<Missing>, allow_missing: u32) -> Answer {
+fn check_rolling_restart(parts: Vec<Part>, missing_nodes: Vec<Missing>, allow_missing: u32) -> Answer {
     let check = Check::RollingRestart(RollingRestartCheck {
         backend: "app".into(),
         at_a_time: 1,
-        min_up_millionths: share("80%").millionths(),
+        min_up_millionths: percentage("80%").millionths(),
     });
-    check.answer(&asked(parts, missing_nodes), allow_missing)
+    check.answer(&gathered_parts(parts, missing_nodes), allow_missing)
 }
 
 #[test]
 fn missing_node_makes_result_unknown_unless_critical() {
     let good = || vec![tally(&[(S::Up, 10)], &[])];
     let bad = || vec![tally(&[(S::Up, 1), (S::Down, 9)], &[])];
-    let complete = restartable(vec![part("lb1", good()), part("lb2", good())], vec![], 0);
+    let complete = check_rolling_restart(vec![part("lb1", good()), part("lb2", good())], vec![], 0);
     assert_eq!(complete.standing(), Standing::Ok);
     assert_eq!(
-        complete.lines().lines().next().unwrap(),
+        complete.plugin_output().lines().next().unwrap(),
         "ROLLING-RESTART OK - 2 load balancers can tolerate a rolling restart of app (1 at a time, \
          80% up) | least_up=10;;;0;10"
     );
-    let one_missing = restartable(vec![part("lb1", good())], vec![missing("lb2")], 0);
+    let one_missing = check_rolling_restart(vec![part("lb1", good())], vec![missing("lb2")], 0);
     assert_eq!(one_missing.standing(), Standing::Unknown);
     assert!(
         one_missing
             .summary
             .contains("1 of 2 load balancers did not respond: lb2")
     );
-    let allowed = restartable(vec![part("lb1", good())], vec![missing("lb2")], 1);
+    let allowed = check_rolling_restart(vec![part("lb1", good())], vec![missing("lb2")], 1);
     assert_eq!(allowed.standing(), Standing::Ok);
-    let failing = restartable(vec![part("lb1", bad())], vec![missing("lb2")], 0);
+    let failing = check_rolling_restart(vec![part("lb1", bad())], vec![missing("lb2")], 0);
     assert_eq!(failing.standing(), Standing::Critical);
-    let all_missing = restartable(vec![], vec![missing("lb1")], 5);
+    let all_missing = check_rolling_restart(vec![], vec![missing("lb1")], 5);
     assert_eq!(all_missing.standing(), Standing::Unknown);
-    let no_nodes = restartable(vec![], vec![], 0);
+    let no_nodes = check_rolling_restart(vec![], vec![], 0);
     assert_eq!(no_nodes.standing(), Standing::Unknown);
 }
 
 #[test]
 fn absent_backend_is_critical_on_one_node_and_unknown_on_all() {
     let good = || vec![tally(&[(S::Up, 10)], &[])];
-    let absent_on_one = restartable(vec![part("lb1", good()), part("lb2", vec![])], vec![], 0);
+    let absent_on_one = check_rolling_restart(vec![part("lb1", good()), part("lb2", vec![])], vec![], 0);
     assert_eq!(absent_on_one.standing(), Standing::Critical);
     let mut other = part("lb1", vec![]);
     other.message.backends = vec!["site".into(), "api".into()];
-    let absent_on_all = restartable(vec![other], vec![], 0);
+    let absent_on_all = check_rolling_restart(vec![other], vec![], 0);
     assert_eq!(absent_on_all.standing(), Standing::Unknown);
     assert_eq!(
         absent_on_all.summary,
@@ -215,7 +215,7 @@ fn stale_data_counts_as_missing() {
         ..part("lb1", vec![])
     };
     let gathered =
-        asked(vec![old, part("lb2", vec![])], vec![]).no_older_than(Duration::from_secs(10));
+        gathered_parts(vec![old, part("lb2", vec![])], vec![]).no_older_than(Duration::from_secs(10));
     assert_eq!(gathered.parts.len(), 1);
     assert_eq!(
         gathered.missing[0].reason,
@@ -235,12 +235,12 @@ fn connections_are_summed_and_compared_with_thresholds() {
     };
     let run_check = |warn, crit, missing_nodes: Vec<Missing>| {
         let parts = vec![part_with("lb1", 100, 3), part_with("lb2", 20, 0)];
-        Check::Connections(ConnectionsCheck { warn, crit }).answer(&asked(parts, missing_nodes), 0)
+        Check::Connections(ConnectionsCheck { warn, crit }).answer(&gathered_parts(parts, missing_nodes), 0)
     };
     let answer = run_check(Some(500), Some(800), vec![]);
     assert_eq!(answer.standing(), Standing::Ok);
     assert_eq!(
-        answer.lines(),
+        answer.plugin_output(),
         "CONNECTIONS OK - 123 connections on 2 load balancers | current=123;500;800;0\nlb1: OK: 103 \
          connections, including 3 on old processes\nlb2: OK: 20 connections"
     );
@@ -286,19 +286,19 @@ fn certificates_warn_before_they_expire() {
             not_after: not_after.map(timestamp),
             not_before: not_before.map(timestamp),
         });
-        let reading = Reading {
-            facts: node("lb1"),
+        let reading = NodeReading {
+            node: node("lb1"),
             statistics: Statistics::parse("# pxname,svname,type\n").unwrap(),
             info: crate::ProcessInfo::default(),
             certificates: certificates.collect(),
             problems: None,
-            figures: None,
+            counters: None,
             age: Duration::ZERO,
         };
-        let part = check(by_life).wanted(now).part(&reading);
-        let gathered = Asked {
+        let part = check(by_life).part_request(now).extract(&reading);
+        let gathered = GatheredParts {
             at: now,
-            ..asked(vec![part], vec![])
+            ..gathered_parts(vec![part], vec![])
         };
         check(by_life).answer(&gathered, 0)
     };
@@ -351,9 +351,9 @@ fn converged_requires_the_latest_revision_on_every_node() {
         ..Part::default()
     };
     let run_check = |parts, missing_nodes| {
-        let gathered = Asked {
+        let gathered = GatheredParts {
             newest_revision: "3.17".into(),
-            ..asked(parts, missing_nodes)
+            ..gathered_parts(parts, missing_nodes)
         };
         Check::Converged(ConvergedCheck {})
             .answer(&gathered, 0)
@@ -385,7 +385,7 @@ fn converged_requires_the_latest_revision_on_every_node() {
     assert_eq!(run_check(vec![converged()], vec![missing("lb2")]), Standing::Unknown);
     assert_eq!(
         Check::Converged(ConvergedCheck {})
-            .answer(&asked(vec![converged()], vec![]), 0)
+            .answer(&gathered_parts(vec![converged()], vec![]), 0)
             .standing(),
         Standing::Unknown
     );
@@ -402,13 +402,13 @@ fn percentages_parse_as_percent_or_fraction() {
         ("100%", 10),
         ("33.3%", 4),
     ] {
-        assert_eq!(share(text).of(10), of_ten, "{text}");
+        assert_eq!(percentage(text).of(10), of_ten, "{text}");
     }
     for text in ["80", "101%", "-1%", "", "x", "NaN", "inf%"] {
-        assert!(text.parse::<Share>().is_err(), "{text}");
+        assert!(text.parse::<Percentage>().is_err(), "{text}");
     }
-    assert_eq!(share("80%").to_string(), "80%");
-    assert_eq!(share("0.125").to_string(), "12.5%");
+    assert_eq!(percentage("80%").to_string(), "80%");
+    assert_eq!(percentage("0.125").to_string(), "12.5%");
 }
 
 fn problem(id: &str, level: Level, node: &str) -> Problem {
@@ -441,29 +441,29 @@ fn security_is_unknown_for_agents_without_the_check() {
             audited("lb2", Some(vec![open("lb2")])),
         ]
     };
-    let answer = Check::Security(SecurityCheck {}).answer(&asked(both(), vec![]), 0);
+    let answer = Check::Security(SecurityCheck {}).answer(&gathered_parts(both(), vec![]), 0);
     assert_eq!(answer.standing(), Standing::Warning);
     assert_eq!(
-        answer.lines(),
+        answer.plugin_output(),
         "SECURITY WARNING - 1 security problem on 2 nodes | critical=0;;;0 warnings=1;;;0\nwarning: \
          secrets-open is wrong (lb1, lb2) [secrets-open]\n  because\n  fix it"
     );
     let with_old_agent = both().into_iter().chain([audited("lb3", None)]).collect();
-    let answer = Check::Security(SecurityCheck {}).answer(&asked(with_old_agent, vec![]), 0);
+    let answer = Check::Security(SecurityCheck {}).answer(&gathered_parts(with_old_agent, vec![]), 0);
     assert_eq!(answer.standing(), Standing::Unknown);
     assert!(
         answer
-            .lines()
+            .plugin_output()
             .contains("lb3: UNKNOWN: agent version 0.1.0 does not support")
     );
     let healthy = vec![audited("lb1", Some(vec![]))];
-    let answer = Check::Security(SecurityCheck {}).answer(&asked(healthy, vec![]), 0);
+    let answer = Check::Security(SecurityCheck {}).answer(&gathered_parts(healthy, vec![]), 0);
     assert_eq!(answer.standing(), Standing::Ok);
     let critical = vec![audited(
         "lb1",
         Some(vec![problem("key", Level::Critical, "lb1")]),
     )];
-    let answer = Check::Security(SecurityCheck {}).answer(&asked(critical, vec![]), 0);
+    let answer = Check::Security(SecurityCheck {}).answer(&gathered_parts(critical, vec![]), 0);
     assert_eq!(answer.standing(), Standing::Critical);
 }
 
@@ -487,10 +487,10 @@ fn up_check_applies_explicit_thresholds() {
             warn_below,
             crit_below,
         });
-        let answer = check.answer(&asked(vec![part("lb1", vec![app])], Vec::new()), 0);
+        let answer = check.answer(&gathered_parts(vec![part("lb1", vec![app])], Vec::new()), 0);
         assert_eq!(answer.standing(), expected, "{up}: {answer:?}");
     }
-    assert_eq!("3".parse::<LeastServers>().unwrap().of(10), 3);
+    assert_eq!("3".parse::<LeastServers>().unwrap().resolve(10), 3);
     assert!("-3".parse::<LeastServers>().is_err());
 }
 
@@ -514,16 +514,16 @@ fn health_result_can_be_filtered_by_problem_prefix() {
         problems: Some(problems),
         ..part("lb1", Vec::new())
     };
-    let health = || Check::Health(HealthCheck {}).answer(&asked(vec![part.clone()], Vec::new()), 0);
-    let dns = health().about("dns", "dns-");
+    let health = || Check::Health(HealthCheck {}).answer(&gathered_parts(vec![part.clone()], Vec::new()), 0);
+    let dns = health().filter_problems("dns", "dns-");
     assert_eq!((dns.standing(), dns.check.as_str()), (Standing::Ok, "dns"));
     assert_eq!(
-        health().about("sources", "source-").standing(),
+        health().filter_problems("sources", "source-").standing(),
         Standing::Warning
     );
-    let all_missing = asked(Vec::new(), vec![missing("lb1")]);
+    let all_missing = gathered_parts(Vec::new(), vec![missing("lb1")]);
     let unknown = Check::Health(HealthCheck {})
         .answer(&all_missing, 0)
-        .about("dns", "dns-");
+        .filter_problems("dns", "dns-");
     assert_eq!(unknown.standing(), Standing::Unknown);
 }

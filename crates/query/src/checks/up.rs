@@ -1,27 +1,27 @@
 //! The `up` check: whether a backend has enough servers up.
 
-use super::{counted, of_standing, of_verdicts, on_backend};
+use super::{pluralize, count_standing, from_verdicts, backend_verdicts};
 use crate::answer::{Answer, Datum, Standing};
-use crate::part::Asked;
+use crate::part::GatheredParts;
 use crate::server::ServerState;
 use crate::tally::{Tally, count};
 use crate::v1::{LeastServers, UpCheck};
 
-pub(super) fn answer(gathered: &Asked, check: &UpCheck) -> Answer {
+pub(super) fn answer(gathered: &GatheredParts, check: &UpCheck) -> Answer {
     let backend = &check.backend;
-    let evaluate_tally = |tally: &Tally| limited(tally, check);
-    let verdicts = match on_backend(gathered, backend, evaluate_tally) {
+    let evaluate_tally = |tally: &Tally| evaluate_with_thresholds(tally, check);
+    let verdicts = match backend_verdicts(gathered, backend, evaluate_tally) {
         Ok(verdicts) => verdicts,
         Err(answer) => return *answer,
     };
-    let critical = of_standing(&verdicts, Standing::Critical);
-    let unknown = of_standing(&verdicts, Standing::Unknown);
-    let degraded = of_standing(&verdicts, Standing::Warning);
+    let critical = count_standing(&verdicts, Standing::Critical);
+    let unknown = count_standing(&verdicts, Standing::Unknown);
+    let degraded = count_standing(&verdicts, Standing::Warning);
     let total = verdicts.len();
     let summary = match (critical, unknown, degraded) {
         (0, 0, 0) => format!(
             "{backend} is up on {}",
-            counted(total as u64, "load balancer")
+            pluralize(total as u64, "load balancer")
         ),
         (0, 0, degraded) => {
             format!("{backend} is up, but degraded on {degraded} of {total} load balancers")
@@ -33,23 +33,23 @@ pub(super) fn answer(gathered: &Asked, check: &UpCheck) -> Answer {
     };
     let least_up = gathered.tallies().map(Tally::up).min().unwrap_or_default();
     let max_total = gathered.tallies().map(Tally::total).max().unwrap_or_default();
-    let limit = |minimum: Option<LeastServers>| minimum.map(|minimum| i64::from(minimum.of(max_total)));
+    let limit = |minimum: Option<LeastServers>| minimum.map(|minimum| i64::from(minimum.resolve(max_total)));
     let up = Datum {
         warn: limit(check.warn_below),
         crit: limit(check.crit_below),
         max: Some(i64::from(max_total)),
         ..Datum::count("least_up", least_up)
     };
-    of_verdicts(verdicts, summary, vec![up])
+    from_verdicts(verdicts, summary, vec![up])
 }
 
 /// Applies the check's minimum server counts to the default result. An explicit warning threshold replaces the default
 /// warning about servers that are down.
-fn limited(tally: &Tally, check: &UpCheck) -> (Standing, String) {
-    let (standing, message) = judge(tally);
+fn evaluate_with_thresholds(tally: &Tally, check: &UpCheck) -> (Standing, String) {
+    let (standing, message) = evaluate(tally);
     let unmet =
-        |minimum: Option<LeastServers>| minimum.filter(|minimum| tally.up() < minimum.of(tally.total()));
-    let needed = |minimum: LeastServers| format!("{message}, {} needed", minimum.of(tally.total()));
+        |minimum: Option<LeastServers>| minimum.filter(|minimum| tally.up() < minimum.resolve(tally.total()));
+    let needed = |minimum: LeastServers| format!("{message}, {} needed", minimum.resolve(tally.total()));
     if standing == Standing::Critical || standing == Standing::Unknown {
         return (standing, message);
     }
@@ -63,14 +63,14 @@ fn limited(tally: &Tally, check: &UpCheck) -> (Standing, String) {
 
 /// Evaluates a backend without thresholds. It is up if an active server is serving. The result is WARNING if other
 /// servers are failing or down (rather than deliberately out of service), or if only backups are serving.
-pub(super) fn judge(tally: &Tally) -> (Standing, String) {
+pub(super) fn evaluate(tally: &Tally) -> (Standing, String) {
     use ServerState::{GoingDown, GoingUp, Unchecked, Untested, Up};
     let (up, total) = (tally.up(), tally.total());
     let serving = up + count(&tally.active, GoingDown);
     let unchecked = count(&tally.active, Unchecked);
     let untested = count(&tally.active, Untested);
     let backups = count(&tally.backup, Up) + count(&tally.backup, GoingDown);
-    let exceptions = tally.exceptions();
+    let exceptions = tally.not_up_suffix();
     if serving > 0 {
         let deliberate = ServerState::ALL
             .into_iter()
@@ -85,7 +85,7 @@ pub(super) fn judge(tally: &Tally) -> (Standing, String) {
         return (standing, format!("{up} of {total} up{exceptions}"));
     }
     if unchecked > 0 {
-        let servers = counted(unchecked, "server");
+        let servers = pluralize(unchecked, "server");
         return (
             Standing::Unknown,
             format!("{servers} of {total} without health checks, and no other is up{exceptions}"),
@@ -98,7 +98,7 @@ pub(super) fn judge(tally: &Tally) -> (Standing, String) {
         );
     }
     if backups > 0 {
-        let backups = counted(backups, "backup");
+        let backups = pluralize(backups, "backup");
         return (
             Standing::Warning,
             format!("none of {total} up, and {backups} serving{exceptions}"),

@@ -8,38 +8,38 @@ use cel::Value;
 
 /// The base step limit, which takes a second or two to reach. A step is evaluating one syntax node, visiting one
 /// element, or processing [`BYTES_PER_STEP`] bytes.
-const STEPS: u64 = 50_000_000;
+const BASE_STEPS: u64 = 50_000_000;
 /// Additional steps per statistics row, so that a query that visits each row once always fits.
-const STEPS_A_ROW: u64 = 4_000;
+const STEPS_PER_ROW: u64 = 4_000;
 /// The base memory limit.
-const BYTES: u64 = 64 << 20;
+const BASE_BYTES: u64 = 64 << 20;
 /// Additional memory per row: slightly more than a row with all columns needs as a CEL value and in the result.
-const BYTES_A_ROW: u64 = 128 << 10;
+const BYTES_PER_ROW: u64 = 128 << 10;
 /// The memory limit for any number of rows.
 const MAX_BYTES: u64 = 1 << 30;
 /// The wall-clock limit, for slow or overloaded machines.
-const TIME: Duration = Duration::from_secs(10);
+const EVALUATION_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// The number of bytes that can be allocated, copied or compared in the time of one step.
-const BYTES_A_STEP: u64 = 32;
-const STEPS_A_LOOK: u64 = 1 << 16;
+const BYTES_PER_STEP: u64 = 32;
+const STEPS_PER_CLOCK_CHECK: u64 = 1 << 16;
 
 /// The reason why an expression has no value.
 #[derive(Debug)]
-pub(super) enum Stop {
+pub(super) enum EvalError {
     /// A subexpression failed. An operator can absorb this error, as `||` does when its other operand is true.
     Failed(Cow<'static, str>),
     /// The budget is exhausted, which aborts the whole evaluation.
-    Over(Cow<'static, str>),
+    BudgetExceeded(Cow<'static, str>),
 }
 
-impl Stop {
+impl EvalError {
     pub(super) fn failed(message: impl Into<Cow<'static, str>>) -> Self {
         Self::Failed(message.into())
     }
 
-    pub(super) fn words(self) -> String {
-        let (Self::Failed(message) | Self::Over(message)) = self;
+    pub(super) fn into_message(self) -> String {
+        let (Self::Failed(message) | Self::BudgetExceeded(message)) = self;
         message.into_owned()
     }
 }
@@ -49,60 +49,60 @@ impl Stop {
 pub(super) struct Budget {
     steps: u64,
     bytes: u64,
-    ends: Instant,
+    deadline: Instant,
 }
 
 impl Budget {
     /// Creates the budget for an expression over `rows` statistics rows, and starts its timer.
-    pub(super) fn of(rows: usize) -> Self {
+    pub(super) fn for_rows(rows: usize) -> Self {
         let rows = rows as u64;
-        let bytes = BYTES.saturating_add(rows.saturating_mul(BYTES_A_ROW));
+        let bytes = BASE_BYTES.saturating_add(rows.saturating_mul(BYTES_PER_ROW));
         Self {
-            steps: STEPS.saturating_add(rows.saturating_mul(STEPS_A_ROW)),
+            steps: BASE_STEPS.saturating_add(rows.saturating_mul(STEPS_PER_ROW)),
             bytes: bytes.min(MAX_BYTES),
-            ends: Instant::now() + TIME,
+            deadline: Instant::now() + EVALUATION_TIMEOUT,
         }
     }
 
     /// Creates a budget with only the per-row allowance.
     #[cfg(test)]
-    pub(super) fn of_rows_alone(rows: u64) -> Self {
-        Self::for_test(rows * STEPS_A_ROW, rows * BYTES_A_ROW)
+    pub(super) fn per_row_only(rows: u64) -> Self {
+        Self::for_test(rows * STEPS_PER_ROW, rows * BYTES_PER_ROW)
     }
 
     #[cfg(test)]
     pub(super) fn for_test(steps: u64, bytes: u64) -> Self {
         let deadline = Instant::now() + Duration::from_secs(3_600);
-        Self { steps, bytes, ends: deadline }
+        Self { steps, bytes, deadline }
     }
 
     /// Charges `count` steps, and periodically checks the deadline.
-    pub(super) fn step(&mut self, count: usize) -> Result<(), Stop> {
+    pub(super) fn step(&mut self, count: usize) -> Result<(), EvalError> {
         let remaining = self.steps.checked_sub(count as u64);
         let remaining = remaining.ok_or_else(|| {
-            Stop::Over(
+            EvalError::BudgetExceeded(
                 "evaluation aborted: too many steps; query less data, and avoid comparing all pairs of rows"
                     .into(),
             )
         })?;
-        let should_check_clock = remaining / STEPS_A_LOOK != self.steps / STEPS_A_LOOK;
+        let should_check_clock = remaining / STEPS_PER_CLOCK_CHECK != self.steps / STEPS_PER_CLOCK_CHECK;
         self.steps = remaining;
-        if should_check_clock && Instant::now() > self.ends {
+        if should_check_clock && Instant::now() > self.deadline {
             let message = format!(
                 "evaluation aborted: it took longer than {} s; query less data, or retry when the machine is less busy",
-                TIME.as_secs()
+                EVALUATION_TIMEOUT.as_secs()
             );
-            return Err(Stop::Over(message.into()));
+            return Err(EvalError::BudgetExceeded(message.into()));
         }
         Ok(())
     }
 
     /// Charges for an allocation of `bytes`, which counts until [`Budget::restore`] is called.
-    pub(super) fn make(&mut self, bytes: usize) -> Result<(), Stop> {
+    pub(super) fn allocate(&mut self, bytes: usize) -> Result<(), EvalError> {
         self.read(bytes)?;
         let remaining = self.bytes.checked_sub(bytes as u64);
         self.bytes = remaining.ok_or_else(|| {
-            Stop::Over(
+            EvalError::BudgetExceeded(
                 "evaluation aborted: memory limit exceeded; query fewer columns or less data"
                     .into(),
             )
@@ -111,22 +111,22 @@ impl Budget {
     }
 
     /// Returns the remaining memory.
-    pub(super) fn bytes(&self) -> u64 {
+    pub(super) fn remaining_bytes(&self) -> u64 {
         self.bytes
     }
 
     /// Resets the remaining memory to an earlier value, after everything allocated since then has been dropped.
-    pub(super) fn free(&mut self, bytes: u64) {
+    pub(super) fn restore(&mut self, bytes: u64) {
         self.bytes = bytes;
     }
 
     /// Charges the steps for reading `bytes`.
-    pub(super) fn read(&mut self, bytes: usize) -> Result<(), Stop> {
-        self.step(usize::try_from(bytes as u64 / BYTES_A_STEP).unwrap_or(usize::MAX))
+    pub(super) fn read(&mut self, bytes: usize) -> Result<(), EvalError> {
+        self.step(usize::try_from(bytes as u64 / BYTES_PER_STEP).unwrap_or(usize::MAX))
     }
 
     /// Charges for reading `value` if it is a string. Other scalars are free.
-    pub(super) fn read_text(&mut self, value: &Value) -> Result<(), Stop> {
+    pub(super) fn read_string(&mut self, value: &Value) -> Result<(), EvalError> {
         match value {
             Value::String(text) => self.read(text.len()),
             _ => Ok(()),

@@ -14,91 +14,91 @@ use cel::objects::{Key, KeyRef, Map};
 use cel::{IdedExpr, Value};
 use serde_json::{Map as JsonMap, Number, Value as Json};
 
-use crate::part::Asked;
+use crate::part::GatheredParts;
 
-use super::budget::{Budget, Stop};
+use super::budget::{Budget, EvalError};
 use super::functions::Function;
-use super::needs::Needs;
-use super::operate::{self, TYPES};
-use super::{ours, snapshot};
+use super::dependencies::Dependencies;
+use super::operators::{self, TYPE_MISMATCH};
+use super::{extensions, snapshot};
 
 /// Estimated memory use in bytes: per element or entry, and the fixed overhead of a list, map or string.
-const ELEMENT: usize = size_of::<Value>();
-const LIST: usize = 64;
-const ENTRY: usize = 2 * (size_of::<Key>() + ELEMENT);
-const MAP: usize = 128;
-const TEXT: usize = 64;
+const ELEMENT_BYTES: usize = size_of::<Value>();
+const LIST_BYTES: usize = 64;
+const ENTRY_BYTES: usize = 2 * (size_of::<Key>() + ELEMENT_BYTES);
+const MAP_BYTES: usize = 128;
+const STRING_BYTES: usize = 64;
 
 /// The maximum nesting depth of a result. JSON parsers reject deeper values.
 const MAX_DEPTH: usize = 120;
 
-type Found = Result<Value, Stop>;
+type EvalResult = Result<Value, EvalError>;
 
 /// Evaluates `root` over the gathered parts, and returns its value or the reason why it is unknown.
 pub(super) fn evaluate(
     root: &IdedExpr,
-    dependencies: &Needs,
-    gathered: &Asked,
+    dependencies: &Dependencies,
+    gathered: &GatheredParts,
     budget: &mut Budget,
 ) -> Result<Json, String> {
-    let value = Evaluation::begin(dependencies, gathered, budget).and_then(|mut evaluator| {
-        let value = evaluator.value(root)?;
-        evaluator.json(&value, MAX_DEPTH)
+    let value = Evaluator::new(dependencies, gathered, budget).and_then(|mut evaluator| {
+        let value = evaluator.eval(root)?;
+        evaluator.convert_to_json(&value, MAX_DEPTH)
     });
-    value.map_err(Stop::words)
+    value.map_err(EvalError::into_message)
 }
 
-pub(super) struct Evaluation<'a> {
-    asked: &'a Asked,
+pub(super) struct Evaluator<'a> {
+    gathered: &'a GatheredParts,
     /// The variables in scope, innermost last.
     scope: Vec<(&'a str, Value)>,
     budget: &'a mut Budget,
 }
 
-impl<'a> Evaluation<'a> {
-    pub(super) fn begin(
-        dependencies: &Needs,
-        gathered: &'a Asked,
+impl<'a> Evaluator<'a> {
+    pub(super) fn new(
+        dependencies: &Dependencies,
+        gathered: &'a GatheredParts,
         budget: &'a mut Budget,
-    ) -> Result<Self, Stop> {
+    ) -> Result<Self, EvalError> {
         let lbs = snapshot::lbs(&gathered.parts, dependencies, budget)?;
         let newest = Value::from(gathered.newest_revision.as_str());
         Ok(Self {
-            asked: gathered,
+            gathered,
             scope: vec![("lbs", lbs), ("newest_revision", newest)],
             budget,
         })
     }
 
-    pub(super) fn value(&mut self, expression: &'a IdedExpr) -> Found {
+    pub(super) fn eval(&mut self, expression: &'a IdedExpr) -> EvalResult {
         self.budget.step(1)?;
-        let bytes = self.budget.bytes();
-        let value = self.worked_out(expression);
+        let bytes = self.budget.remaining_bytes();
+        let value = self.eval_node(expression);
         // A scalar result or an error keeps no intermediate allocation alive.
         if !matches!(value, Ok(Value::List(_) | Value::Map(_) | Value::String(_))) {
-            self.budget.free(bytes);
+            self.budget.restore(bytes);
         }
         value
     }
 
-    fn worked_out(&mut self, expression: &'a IdedExpr) -> Found {
+    fn eval_node(&mut self, expression: &'a IdedExpr) -> EvalResult {
         match &expression.expr {
             Expr::Literal(literal) => self.literal(literal),
             Expr::Ident(name) => self.variable(name),
             Expr::Select(select) => self.select(select),
             Expr::Call(call) => self.call(call),
             Expr::List(list) => {
-                self.budget.make(LIST + list.elements.len() * ELEMENT)?;
-                let elements = list.elements.iter().map(|element| self.value(element));
+                self.budget.allocate(LIST_BYTES + list.elements.len() * ELEMENT_BYTES)?;
+                let elements = list.elements.iter().map(|element| self.eval(element));
                 Ok(Value::List(Arc::new(elements.collect::<Result<_, _>>()?)))
             }
             Expr::Map(map) => self.map(map),
             Expr::Comprehension(comprehension) => self.comprehension(comprehension),
-            Expr::Struct(_) | Expr::Unspecified => Err(Stop::failed("unsupported expression")),
+            Expr::Struct(_) | Expr::Unspecified => Err(EvalError::failed("unsupported expression")),
         }
     }
 
-    fn literal(&mut self, literal: &LiteralValue) -> Found {
+    fn literal(&mut self, literal: &LiteralValue) -> EvalResult {
         Ok(match literal {
             LiteralValue::Boolean(value) => Value::Bool(*value.inner()),
             LiteralValue::Double(value) => Value::Float(*value.inner()),
@@ -106,17 +106,17 @@ impl<'a> Evaluation<'a> {
             LiteralValue::UInt(value) => Value::UInt(*value.inner()),
             LiteralValue::Null => Value::Null,
             LiteralValue::String(value) => {
-                self.budget.make(TEXT + value.inner().len())?;
+                self.budget.allocate(STRING_BYTES + value.inner().len())?;
                 Value::from(value.inner())
             }
-            LiteralValue::Bytes(_) => return Err(Stop::failed(TYPES)),
+            LiteralValue::Bytes(_) => return Err(EvalError::failed(TYPE_MISMATCH)),
         })
     }
 
-    fn variable(&mut self, name: &str) -> Found {
+    fn variable(&mut self, name: &str) -> EvalResult {
         let mut scope = self.scope.iter_mut().rev();
         let bound_name = scope.find(|(bound_name, _)| *bound_name == name);
-        let (_, value) = bound_name.ok_or_else(|| Stop::failed(format!("unknown variable {name}")))?;
+        let (_, value) = bound_name.ok_or_else(|| EvalError::failed(format!("unknown variable {name}")))?;
         // A loop's accumulator is read once per iteration. Move it out, because sharing it would force a copy in each
         // iteration.
         Ok(match name.starts_with('@') {
@@ -125,123 +125,123 @@ impl<'a> Evaluation<'a> {
         })
     }
 
-    fn select(&mut self, select: &'a SelectExpr) -> Found {
-        let Value::Map(map) = self.value(&select.operand)? else {
-            return Err(Stop::failed(TYPES));
+    fn select(&mut self, select: &'a SelectExpr) -> EvalResult {
+        let Value::Map(map) = self.eval(&select.operand)? else {
+            return Err(EvalError::failed(TYPE_MISMATCH));
         };
         let field = map.get(&KeyRef::String(&select.field));
         match (field, select.test) {
             (field, true) => Ok(Value::Bool(field.is_some())),
             (Some(value), false) => Ok(value.clone()),
-            (None, false) => Err(operate::missing(&select.field)),
+            (None, false) => Err(operators::missing_field(&select.field)),
         }
     }
 
-    fn map(&mut self, map: &'a MapExpr) -> Found {
-        self.budget.make(MAP + map.entries.len() * ENTRY)?;
+    fn map(&mut self, map: &'a MapExpr) -> EvalResult {
+        self.budget.allocate(MAP_BYTES + map.entries.len() * ENTRY_BYTES)?;
         let mut result = Map {
             map: Arc::new(HashMap::new()),
         };
         for entry in &map.entries {
             let EntryExpr::MapEntry(entry) = &entry.expr else {
-                return Err(Stop::failed("unsupported expression"));
+                return Err(EvalError::failed("unsupported expression"));
             };
-            let (key, value) = (self.value(&entry.key)?, self.value(&entry.value)?);
-            self.budget.read_text(&key)?;
-            let key: Key = key.try_into().map_err(|_| Stop::failed(TYPES))?;
+            let (key, value) = (self.eval(&entry.key)?, self.eval(&entry.value)?);
+            self.budget.read_string(&key)?;
+            let key: Key = key.try_into().map_err(|_| EvalError::failed(TYPE_MISMATCH))?;
             if result.get(&key).is_some() {
-                return Err(Stop::failed(format!("duplicate map key {key}")));
+                return Err(EvalError::failed(format!("duplicate map key {key}")));
             }
             Arc::make_mut(&mut result.map).insert(key, value);
         }
         Ok(Value::Map(result))
     }
 
-    fn call(&mut self, call: &'a CallExpr) -> Found {
+    fn call(&mut self, call: &'a CallExpr) -> EvalResult {
         match (call.func_name.as_str(), call.args.as_slice()) {
             (op::CONDITIONAL, [condition, if_true, if_false]) => {
-                let chosen = if self.truth(condition)? { if_true } else { if_false };
-                return self.value(chosen);
+                let chosen = if self.eval_bool(condition)? { if_true } else { if_false };
+                return self.eval(chosen);
             }
-            (op::LOGICAL_AND, [left, right]) => return self.either(left, right, false),
-            (op::LOGICAL_OR, [left, right]) => return self.either(left, right, true),
+            (op::LOGICAL_AND, [left, right]) => return self.short_circuit(left, right, false),
+            (op::LOGICAL_OR, [left, right]) => return self.short_circuit(left, right, true),
             (op::NOT_STRICTLY_FALSE, [value]) => {
-                return match self.truth(value) {
-                    Err(Stop::Failed(_)) => Ok(Value::Bool(true)),
+                return match self.eval_bool(value) {
+                    Err(EvalError::Failed(_)) => Ok(Value::Bool(true)),
                     result => result.map(Value::Bool),
                 };
             }
             _ => {}
         }
         let arguments = call.target.as_deref().into_iter().chain(&call.args);
-        let arguments = arguments.map(|argument| self.value(argument));
+        let arguments = arguments.map(|argument| self.eval(argument));
         let arguments: Vec<_> = arguments.collect::<Result<_, _>>()?;
         match Function::find(&call.func_name) {
-            Some(function) => ours::call(function, &arguments, self.asked, self.budget),
-            None => operate::call(&call.func_name, arguments, self.budget),
+            Some(function) => extensions::call(function, &arguments, self.gathered, self.budget),
+            None => operators::call(&call.func_name, arguments, self.budget),
         }
     }
 
-    fn truth(&mut self, expression: &'a IdedExpr) -> Result<bool, Stop> {
-        match self.value(expression)? {
+    fn eval_bool(&mut self, expression: &'a IdedExpr) -> Result<bool, EvalError> {
+        match self.eval(expression)? {
             Value::Bool(value) => Ok(value),
-            _ => Err(Stop::failed(TYPES)),
+            _ => Err(EvalError::failed(TYPE_MISMATCH)),
         }
     }
 
     /// Evaluates `||` (`decisive` is true) or `&&` (`decisive` is false). An operand equal to `decisive` determines the
     /// result even if the other operand fails.
-    fn either(&mut self, left: &'a IdedExpr, right: &'a IdedExpr, decisive: bool) -> Found {
-        let left = match self.truth(left) {
+    fn short_circuit(&mut self, left: &'a IdedExpr, right: &'a IdedExpr, decisive: bool) -> EvalResult {
+        let left = match self.eval_bool(left) {
             Ok(left) if left == decisive => return Ok(Value::Bool(decisive)),
-            Err(error @ Stop::Over(_)) => return Err(error),
+            Err(error @ EvalError::BudgetExceeded(_)) => return Err(error),
             left => left,
         };
-        match self.truth(right)? == decisive {
+        match self.eval_bool(right)? == decisive {
             true => Ok(Value::Bool(decisive)),
             false => left.map(Value::Bool),
         }
     }
 
-    fn comprehension(&mut self, comprehension: &'a ComprehensionExpr) -> Found {
-        let elements = match self.value(&comprehension.iter_range)? {
+    fn comprehension(&mut self, comprehension: &'a ComprehensionExpr) -> EvalResult {
+        let elements = match self.eval(&comprehension.iter_range)? {
             Value::List(elements) => elements,
             Value::Map(map) => {
-                self.budget.make(LIST + map.map.len() * ELEMENT)?;
+                self.budget.allocate(LIST_BYTES + map.map.len() * ELEMENT_BYTES)?;
                 Arc::new(map.map.keys().map(Value::from).collect())
             }
-            _ => return Err(Stop::failed(TYPES)),
+            _ => return Err(EvalError::failed(TYPE_MISMATCH)),
         };
-        let accumulator = self.value(&comprehension.accu_init)?;
+        let accumulator = self.eval(&comprehension.accu_init)?;
         let outer_len = self.scope.len();
         self.scope.push((&comprehension.accu_var, accumulator));
         self.scope.push((&comprehension.iter_var, Value::Null));
-        let result = self.repeat(comprehension, &elements, outer_len);
+        let result = self.run_loop(comprehension, &elements, outer_len);
         self.scope.truncate(outer_len);
         result
     }
 
     /// Runs a comprehension over `elements`. The accumulator is at `scope[slot]`, and the loop variable follows it.
-    fn repeat(
+    fn run_loop(
         &mut self,
         comprehension: &'a ComprehensionExpr,
         elements: &[Value],
         slot: usize,
-    ) -> Found {
+    ) -> EvalResult {
         // For `all` and `exists`, an element's error counts only if no other element determines the result.
         let mut pending_error = None;
         for element in elements {
             self.budget.step(1)?;
             let accumulator = self.scope[slot].1.clone();
-            let should_continue = self.truth(&comprehension.loop_cond)?;
+            let should_continue = self.eval_bool(&comprehension.loop_cond)?;
             let previous_bool = matches!(accumulator, Value::Bool(_)).then(|| accumulator.clone());
             self.scope[slot].1 = accumulator;
             if !should_continue {
                 break;
             }
             self.scope[slot + 1].1 = element.clone();
-            self.scope[slot].1 = match (self.value(&comprehension.loop_step), previous_bool) {
-                (Err(Stop::Failed(message)), Some(previous)) => {
+            self.scope[slot].1 = match (self.eval(&comprehension.loop_step), previous_bool) {
+                (Err(EvalError::Failed(message)), Some(previous)) => {
                     pending_error = Some(message);
                     previous
                 }
@@ -256,16 +256,16 @@ impl<'a> Evaluation<'a> {
             };
         }
         match pending_error {
-            Some(message) => Err(Stop::Failed(message)),
-            None => self.value(&comprehension.result),
+            Some(message) => Err(EvalError::Failed(message)),
+            None => self.eval(&comprehension.result),
         }
     }
 
     /// Converts a value to JSON with sorted keys. A shared value is charged and written once per occurrence.
-    fn json(&mut self, value: &Value, depth: usize) -> Result<Json, Stop> {
-        self.budget.make(size_of::<Json>())?;
+    fn convert_to_json(&mut self, value: &Value, depth: usize) -> Result<Json, EvalError> {
+        self.budget.allocate(size_of::<Json>())?;
         let inner_depth = depth.checked_sub(1);
-        let inner_depth = inner_depth.ok_or_else(|| Stop::failed("the result is nested too deeply"))?;
+        let inner_depth = inner_depth.ok_or_else(|| EvalError::failed("the result is nested too deeply"))?;
         Ok(match value {
             Value::Null => Json::Null,
             Value::Bool(value) => Json::Bool(*value),
@@ -273,27 +273,27 @@ impl<'a> Evaluation<'a> {
             Value::UInt(value) => (*value).into(),
             Value::Float(value) => {
                 let number = Number::from_f64(*value).map(Json::Number);
-                number.ok_or_else(|| Stop::failed("the result is not a finite number"))?
+                number.ok_or_else(|| EvalError::failed("the result is not a finite number"))?
             }
             Value::String(value) => {
-                self.budget.make(value.len())?;
+                self.budget.allocate(value.len())?;
                 Json::String(value.to_string())
             }
             Value::List(values) => {
-                let values = values.iter().map(|value| self.json(value, inner_depth));
+                let values = values.iter().map(|value| self.convert_to_json(value, inner_depth));
                 Json::Array(values.collect::<Result<_, _>>()?)
             }
             Value::Map(map) => {
                 let mut fields = Vec::with_capacity(map.map.len());
                 for (key, value) in map.map.iter() {
                     let key = key.to_string();
-                    self.budget.make(TEXT + key.len())?;
-                    fields.push((key, self.json(value, inner_depth)?));
+                    self.budget.allocate(STRING_BYTES + key.len())?;
+                    fields.push((key, self.convert_to_json(value, inner_depth)?));
                 }
                 fields.sort_by(|(left, _), (right, _)| left.cmp(right));
                 Json::Object(fields.into_iter().collect::<JsonMap<_, _>>())
             }
-            _ => return Err(Stop::failed("the result cannot be represented as JSON")),
+            _ => return Err(EvalError::failed("the result cannot be represented as JSON")),
         })
     }
 }

@@ -52,7 +52,7 @@ impl Function {
     }
 
     /// Returns the result type, or `None` if the function does not accept these argument types.
-    pub(super) fn result(self, arguments: &[Type]) -> Option<Type> {
+    pub(super) fn result_type(self, arguments: &[Type]) -> Option<Type> {
         let accepts = |expected: &[Type]| {
             let fits = expected
                 .iter()
@@ -72,7 +72,7 @@ impl Function {
             Self::Flatten => match arguments {
                 [Type::List(element)] => match &**element {
                     Type::List(inner) => Some(Type::list((**inner).clone())),
-                    unknown if unknown.is_open() => Some(Type::list(unknown.clone())),
+                    unknown if unknown.is_dynamic() => Some(Type::list(unknown.clone())),
                     _ => None,
                 },
                 [Type::Dyn] => Some(Type::Dyn),

@@ -1,16 +1,16 @@
 //! Common Expression Language (CEL) queries over the statistics of all load balancers.
 //!
 //! An expression is parsed and type-checked before any node is queried. The checker also records which rows, columns
-//! and fields the expression uses, so that only those are fetched ([`needs`]). The querying node then evaluates the
+//! and fields the expression uses, so that only those are fetched ([`required_capacity`]). The querying node then evaluates the
 //! expression over the gathered parts ([`evaluate`]), within limits on steps, memory and time ([`budget`]).
 
 mod budget;
-mod check;
+mod type_check;
 mod evaluate;
 mod functions;
-mod needs;
-mod operate;
-mod ours;
+mod dependencies;
+mod operators;
+mod extensions;
 mod snapshot;
 mod types;
 
@@ -23,7 +23,7 @@ use cel::parser::Parser;
 use serde_json::Value;
 
 use crate::answer::Missing;
-use crate::part::{Asked, Wanted};
+use crate::part::{GatheredParts, PartRequest};
 
 use budget::Budget;
 
@@ -43,7 +43,7 @@ pub struct ExpressionError {
     /// The 1-based column, in characters.
     pub column: usize,
     pub message: String,
-    text: String,
+    source_text: String,
 }
 
 impl std::error::Error for ExpressionError {}
@@ -58,20 +58,20 @@ impl ExpressionError {
             line,
             column,
             message: message.into(),
-            text: source.to_owned(),
+            source_text: source.to_owned(),
         }
     }
 }
 
 impl fmt::Display for ExpressionError {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let position = if self.text.contains('\n') {
+        let position = if self.source_text.contains('\n') {
             format!("line {}, column {}", self.line, self.column)
         } else {
             format!("column {}", self.column)
         };
         write!(f, "{position}: {}", self.message)?;
-        if let Some(line) = self.text.lines().nth(self.line - 1) {
+        if let Some(line) = self.source_text.lines().nth(self.line - 1) {
             write!(f, "\n  {line}\n  {:>1$}", "^", self.column)?;
         }
         Ok(())
@@ -83,7 +83,7 @@ impl fmt::Display for ExpressionError {
 pub struct Expression {
     source: Arc<str>,
     root: Arc<IdedExpr>,
-    needs: needs::Needs,
+    dependencies: dependencies::Dependencies,
     is_bool: bool,
 }
 
@@ -103,7 +103,7 @@ impl Expression {
         if source.trim().is_empty() {
             return Err(ExpressionError::at(source, 0, "the expression is empty"));
         }
-        on_a_deep_stack(|| compile(source))
+        with_large_stack(|| compile(source))
             .unwrap_or_else(|message| Err(ExpressionError::at(source, 0, message)))
     }
 
@@ -117,28 +117,28 @@ impl Expression {
     }
 
     /// Returns the data that the expression needs from each load balancer.
-    pub fn wanted(&self) -> Wanted {
-        self.needs.wanted()
+    pub fn part_request(&self) -> PartRequest {
+        self.dependencies.part_request()
     }
 
     /// Evaluates the expression over the nodes' parts (the reduce step). There is no value if more than `allow_missing`
     /// nodes are missing, or if the result depends on something unknown.
-    pub fn answer(&self, gathered: &Asked, allow_missing: u32) -> Evaluation {
+    pub fn answer(&self, gathered: &GatheredParts, allow_missing: u32) -> Evaluation {
         let missing = gathered.missing.clone();
-        let outcome = match gathered.is_too_few(allow_missing) {
+        let outcome = match gathered.missing_nodes_error(allow_missing) {
             Some(message) => Err(message),
             None => self.evaluate(gathered),
         };
         Evaluation {
             outcome,
-            asked: u32::try_from(gathered.parts.len() + missing.len()).unwrap_or(u32::MAX),
+            queried: u32::try_from(gathered.parts.len() + missing.len()).unwrap_or(u32::MAX),
             missing,
         }
     }
 
-    fn evaluate(&self, gathered: &Asked) -> Result<Value, String> {
-        let mut budget = Budget::of(gathered.rows());
-        on_a_deep_stack(|| evaluate::evaluate(&self.root, &self.needs, gathered, &mut budget))?
+    fn evaluate(&self, gathered: &GatheredParts) -> Result<Value, String> {
+        let mut budget = Budget::for_rows(gathered.row_count());
+        with_large_stack(|| evaluate::evaluate(&self.root, &self.dependencies, gathered, &mut budget))?
     }
 }
 
@@ -148,7 +148,7 @@ pub struct Evaluation {
     /// The value, or the reason why it is unknown.
     pub outcome: Result<Value, String>,
     /// The number of load balancers that were queried.
-    pub asked: u32,
+    pub queried: u32,
     /// The load balancers whose data is not included.
     pub missing: Vec<Missing>,
 }
@@ -159,18 +159,18 @@ fn compile(source: &str) -> Result<Expression, ExpressionError> {
         .enable_optional_syntax(false)
         .max_recursion_depth(MAX_DEPTH);
     let parsed = parser.parse_with_source_info(source);
-    let (root, positions) = parsed.map_err(|errors| of_parser(source, &errors))?;
-    let checked = check::check(source, &root, &positions)?;
+    let (root, positions) = parsed.map_err(|errors| syntax_error(source, &errors))?;
+    let checked = type_check::check(source, &root, &positions)?;
     Ok(Expression {
         source: source.into(),
         root: Arc::new(root),
-        needs: checked.needs,
-        is_bool: checked.of == types::Type::Bool,
+        dependencies: checked.dependencies,
+        is_bool: checked.ty == types::Type::Bool,
     })
 }
 
 /// Converts the parser's first error, omitting its list of expected tokens.
-fn of_parser(source: &str, errors: &cel::ParseErrors) -> ExpressionError {
+fn syntax_error(source: &str, errors: &cel::ParseErrors) -> ExpressionError {
     let Some(error) = errors.errors.first() else {
         return ExpressionError::at(source, 0, "cannot parse the expression");
     };
@@ -188,8 +188,8 @@ fn of_parser(source: &str, errors: &cel::ParseErrors) -> ExpressionError {
     ExpressionError {
         line: usize::try_from(line).unwrap_or(1).max(1),
         column: usize::try_from(column).unwrap_or(1).max(1),
-        message: message,
-        text: source.to_owned(),
+        message,
+        source_text: source.to_owned(),
     }
 }
 
@@ -200,7 +200,7 @@ fn offset(positions: &SourceInfo, id: u64) -> usize {
 }
 
 /// Runs `work` on a thread with a stack of [`STACK_BYTES`], and waits for it.
-fn on_a_deep_stack<T: Send>(work: impl FnOnce() -> T + Send) -> Result<T, String> {
+fn with_large_stack<T: Send>(work: impl FnOnce() -> T + Send) -> Result<T, String> {
     std::thread::scope(|scope| {
         let thread = std::thread::Builder::new()
             .name("expression".to_owned())

@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use proptest::prelude::*;
 
-use super::asked;
+use super::gather;
 use crate::expression::{Budget, Expression, evaluate, snapshot};
 
 fn fragments() -> impl Strategy<Value = String> {
@@ -67,7 +67,7 @@ proptest! {
                 prop_assert!(error.column <= source.chars().count() + 2, "{error}");
             }
             Ok(expression) => {
-                let answer = expression.answer(&asked(&expression, &["lb1", "lb2"]), 0);
+                let answer = expression.answer(&gather(&expression, &["lb1", "lb2"]), 0);
                 if let Err(message) = answer.outcome {
                     prop_assert!(!message.is_empty());
                 }
@@ -82,12 +82,12 @@ proptest! {
 }
 
 /// Generates a well-typed expression from a sequence of choices. The variable `x` is an int.
-struct Author<I>(I);
+struct Generator<I>(I);
 
-impl<I: Iterator<Item = u8>> Author<I> {
+impl<I: Iterator<Item = u8>> Generator<I> {
     /// Expands one of `forms`, in which `$i`, `$b`, `$s` and `$l` stand for an int, bool, string and list. Forms
     /// without placeholders must come first.
-    fn write(&mut self, depth: u32, forms: &[&str]) -> String {
+    fn expand(&mut self, depth: u32, forms: &[&str]) -> String {
         let choice = usize::from(self.0.next().unwrap_or_default());
         let leaf_count = forms.iter().take_while(|form| !form.contains('$')).count();
         let form = match depth {
@@ -110,7 +110,7 @@ impl<I: Iterator<Item = u8>> Author<I> {
     }
 
     fn int(&mut self, depth: u32) -> String {
-        self.write(
+        self.expand(
             depth,
             &[
                 "x",
@@ -138,7 +138,7 @@ impl<I: Iterator<Item = u8>> Author<I> {
     }
 
     fn bool(&mut self, depth: u32) -> String {
-        self.write(
+        self.expand(
             depth,
             &[
                 "true",
@@ -171,7 +171,7 @@ impl<I: Iterator<Item = u8>> Author<I> {
     }
 
     fn string(&mut self, depth: u32) -> String {
-        self.write(
+        self.expand(
             depth,
             &[
                 "''",
@@ -187,7 +187,7 @@ impl<I: Iterator<Item = u8>> Author<I> {
     }
 
     fn list(&mut self, depth: u32) -> String {
-        self.write(
+        self.expand(
             depth,
             &[
                 "[]",
@@ -213,17 +213,17 @@ proptest! {
     /// The budgeted evaluator must agree with the `cel` crate's evaluator.
     #[test]
     fn evaluator_matches_the_cel_crate(choices in prop::collection::vec(any::<u8>(), 1..40)) {
-        let condition = Author(choices.into_iter()).bool(4);
+        let condition = Generator(choices.into_iter()).bool(4);
         let source = format!("[1,2].map(x,{condition})");
         let expression = Expression::compile(&source).unwrap();
-        let gathered = asked(&expression, &["lb1", "lb2"]);
-        let mut budget = Budget::of(gathered.rows());
-        let lbs = snapshot::lbs(&gathered.parts, &expression.needs, &mut budget).unwrap();
+        let gathered = gather(&expression, &["lb1", "lb2"]);
+        let mut budget = Budget::for_rows(gathered.row_count());
+        let lbs = snapshot::lbs(&gathered.parts, &expression.dependencies, &mut budget).unwrap();
         let mut context = cel::Context::with_env(Arc::new(cel::Env::stdlib()));
         context.add_variable_from_value("lbs", lbs);
         let expected = cel::Value::resolve(&expression.root, &context);
-        let mut evaluator = evaluate::Evaluation::begin(&expression.needs, &gathered, &mut budget).unwrap();
-        let actual = evaluator.value(&expression.root);
+        let mut evaluator = evaluate::Evaluator::new(&expression.dependencies, &gathered, &mut budget).unwrap();
+        let actual = evaluator.eval(&expression.root);
         prop_assert_eq!(actual.ok(), expected.ok(), "{}", source);
     }
 }

@@ -11,27 +11,27 @@ use crate::server::ServerState;
 use crate::statistics::{Row, RowKind, Statistics};
 use crate::{columns, info};
 
-use super::budget::{Budget, Stop};
-use super::needs::Needs;
+use super::budget::{Budget, EvalError};
+use super::dependencies::Dependencies;
 
 type Fields = HashMap<Key, Value>;
 
 /// The estimated memory use of a record field, including its name, value and map slot.
-const FIELD: usize = 192;
+const FIELD_BYTES: usize = 192;
 
 /// Builds the value of the `lbs` variable.
-pub(super) fn lbs(parts: &[Part], dependencies: &Needs, budget: &mut Budget) -> Result<Value, Stop> {
+pub(super) fn lbs(parts: &[Part], dependencies: &Dependencies, budget: &mut Budget) -> Result<Value, EvalError> {
     let mut lbs = Vec::with_capacity(parts.len());
     for part in parts {
         let rows = part.table.iter().flat_map(Statistics::rows);
         let fields: usize = rows.map(|row| row.fields().count()).sum();
-        budget.make((fields + part.info.fields().count()) * FIELD)?;
-        lbs.push(lb(part, dependencies));
+        budget.allocate((fields + part.info.fields().count()) * FIELD_BYTES)?;
+        lbs.push(lb_record(part, dependencies));
     }
     Ok(Value::List(Arc::new(lbs)))
 }
 
-fn lb(part: &Part, dependencies: &Needs) -> Value {
+fn lb_record(part: &Part, dependencies: &Dependencies) -> Value {
     let node = &part.message;
     let mut fields = Fields::new();
     let strings = [
@@ -68,19 +68,19 @@ fn lb(part: &Part, dependencies: &Needs) -> Value {
     put(&mut fields, "age", Value::Float(part.age.as_secs_f64()));
     let process = part.info.fields().flat_map(|(name, value)| {
         let is_number = info::is_number(name);
-        both(name, info::other_name(name), read(value, is_number))
+        with_alias(name, info::alias(name), parse_value(value, is_number))
     });
     put(&mut fields, "info", map(process.collect()));
     if let Some(stats) = &part.table {
-        rows(&mut fields, stats, dependencies);
+        insert_row_lists(&mut fields, stats, dependencies);
     }
     map(fields)
 }
 
-fn rows(fields: &mut Fields, stats: &Statistics, dependencies: &Needs) {
+fn insert_row_lists(fields: &mut Fields, stats: &Statistics, dependencies: &Dependencies) {
     let servers: Vec<(&str, Value)> = stats
-        .of(RowKind::Server)
-        .map(|row| (row.proxy(), server(row)))
+        .rows_of_kind(RowKind::Server)
+        .map(|row| (row.proxy(), server_record(row)))
         .collect();
     let names = [
         ("frontends", RowKind::Frontend),
@@ -101,8 +101,8 @@ fn rows(fields: &mut Fields, stats: &Statistics, dependencies: &Needs) {
                         by_backend.entry(backend).or_default().push(server.clone());
                     }
                 }
-                list(stats.of(kind).map(|row| {
-                    let mut fields = named(row, row.proxy());
+                list(stats.rows_of_kind(kind).map(|row| {
+                    let mut fields = row_fields(row, row.proxy());
                     if dependencies.nested_servers {
                         let servers = by_backend.remove(row.proxy()).unwrap_or_default();
                         put(&mut fields, "servers", Value::List(Arc::new(servers)));
@@ -110,9 +110,9 @@ fn rows(fields: &mut Fields, stats: &Statistics, dependencies: &Needs) {
                     map(fields)
                 }))
             }
-            RowKind::Frontend => list(stats.of(kind).map(|row| map(named(row, row.proxy())))),
-            RowKind::Listener => list(stats.of(kind).map(|row| {
-                let mut fields = named(row, row.service());
+            RowKind::Frontend => list(stats.rows_of_kind(kind).map(|row| map(row_fields(row, row.proxy())))),
+            RowKind::Listener => list(stats.rows_of_kind(kind).map(|row| {
+                let mut fields = row_fields(row, row.service());
                 put(&mut fields, "frontend", text(row.proxy()));
                 map(fields)
             })),
@@ -121,21 +121,21 @@ fn rows(fields: &mut Fields, stats: &Statistics, dependencies: &Needs) {
     }
 }
 
-fn server(row: Row<'_>) -> Value {
-    let mut fields = named(row, row.service());
+fn server_record(row: Row<'_>) -> Value {
+    let mut fields = row_fields(row, row.service());
     put(&mut fields, "backend", text(row.proxy()));
     if row.field("status").is_some() {
-        put(&mut fields, "state", text(ServerState::of(row).key()));
+        put(&mut fields, "state", text(ServerState::from_row(row).key()));
     }
     let is_backup = row.number("bck").is_some_and(|count| count > 0);
     put(&mut fields, "backup", Value::Bool(is_backup));
     map(fields)
 }
 
-fn named(row: Row<'_>, name: &str) -> Fields {
+fn row_fields(row: Row<'_>, name: &str) -> Fields {
     let fields = row.fields().flat_map(|(name, value)| {
         let is_number = columns::find(name).map(|column| column.is_number);
-        both(name, columns::other_name(name), read(value, is_number))
+        with_alias(name, columns::alias(name), parse_value(value, is_number))
     });
     let mut fields: Fields = fields.collect();
     put(&mut fields, "name", text(name));
@@ -143,14 +143,14 @@ fn named(row: Row<'_>, name: &str) -> Fields {
 }
 
 /// Yields a value under its name and, if the field was renamed, under its alias.
-fn both(name: &str, alias: Option<&str>, value: Value) -> impl Iterator<Item = (Key, Value)> {
+fn with_alias(name: &str, alias: Option<&str>, value: Value) -> impl Iterator<Item = (Key, Value)> {
     let alias = alias.map(|alias| (key(alias), value.clone()));
     [(key(name), value)].into_iter().chain(alias)
 }
 
 /// Parses a value from HAProxy. It becomes an integer if the field is numeric, or if the field is unknown and the value
 /// looks numeric.
-fn read(value: &str, is_number: Option<bool>) -> Value {
+fn parse_value(value: &str, is_number: Option<bool>) -> Value {
     match (is_number, value.parse::<i64>()) {
         (Some(true) | None, Ok(number)) => Value::Int(number),
         (Some(true), Err(_)) if !value.is_empty() && value.bytes().all(|b| b.is_ascii_digit()) => {

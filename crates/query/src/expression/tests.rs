@@ -4,48 +4,48 @@ mod random;
 use serde_json::json;
 
 use super::*;
-use crate::part::Reading;
+use crate::part::NodeReading;
 use crate::statistics::{Columns, RowKind, Statistics};
 use crate::v1::NodePart;
 use crate::{Missing, ProcessInfo, columns};
 
-const PAGE: &str = "# pxname,svname,scur,slim,status,weight,act,bck,type,qcur,\n\
+const STATS_CSV: &str = "# pxname,svname,scur,slim,status,weight,act,bck,type,qcur,\n\
     web,FRONTEND,7,100,OPEN,,,,0,,\n\
     app,s1,4,,UP,1,1,0,2,0,\napp,s2,2,,UP,1,1,0,2,1,\napp,s3,0,,DOWN,1,1,0,2,0,\napp,b1,0,,UP,1,0,1,2,0,\n\
     app,BACKEND,6,10,UP,2,2,1,1,1,\nsolo,s9,1,,no check,1,1,0,2,0,\nsolo,BACKEND,1,10,UP,1,1,0,1,0,\n";
 
-fn reading(id: &str) -> Reading {
-    Reading {
-        facts: NodePart {
+fn reading(id: &str) -> NodeReading {
+    NodeReading {
+        node: NodePart {
             node_id: id.into(),
             zone: "z1".into(),
             applied_revision: "3.17".into(),
             ..NodePart::default()
         },
-        statistics: Statistics::parse(PAGE).unwrap(),
+        statistics: Statistics::parse(STATS_CSV).unwrap(),
         info: ProcessInfo::parse(
             "Name: HAProxy\nVersion: 2.6.12\nCurrConns: 12\nUlimit-n: 100\nFuture: 7\n",
         ),
         certificates: Vec::new(),
         problems: None,
-        figures: None,
+        counters: None,
         age: std::time::Duration::ZERO,
     }
 }
 
-fn asked(expression: &Expression, ids: &[&str]) -> Asked {
-    let request = expression.wanted();
-    Asked {
-        parts: ids.iter().map(|id| request.part(&reading(id))).collect(),
+fn gather(expression: &Expression, ids: &[&str]) -> GatheredParts {
+    let request = expression.part_request();
+    GatheredParts {
+        parts: ids.iter().map(|id| request.extract(&reading(id))).collect(),
         newest_revision: "3.17".into(),
-        ..Asked::default()
+        ..GatheredParts::default()
     }
 }
 
-fn value(source: &str) -> Result<Value, String> {
+fn eval(source: &str) -> Result<Value, String> {
     let expression = Expression::compile(source).map_err(|error| error.to_string())?;
     expression
-        .answer(&asked(&expression, &["lb1", "lb2"]), 0)
+        .answer(&gather(&expression, &["lb1", "lb2"]), 0)
         .outcome
 }
 
@@ -110,7 +110,7 @@ fn expressions_are_evaluated_over_all_load_balancers() {
         ("sum([])", json!(0)),
         ("lbs[0].age < 1.5", json!(true)),
     ] {
-        assert_eq!(value(source), Ok(expected), "{source}");
+        assert_eq!(eval(source), Ok(expected), "{source}");
     }
 }
 
@@ -173,7 +173,7 @@ fn compile_errors_report_their_column() {
 
 #[test]
 fn only_referenced_data_is_requested() {
-    let request_for = |source: &str| Expression::compile(source).unwrap().wanted();
+    let request_for = |source: &str| Expression::compile(source).unwrap().part_request();
     let columns = |source: &str| match request_for(source).table.unwrap().columns {
         Columns::Some(columns) => columns.into_iter().collect::<Vec<_>>(),
         Columns::All => vec!["all".to_owned()],
@@ -203,8 +203,8 @@ fn only_referenced_data_is_requested() {
     assert_eq!(
         (
             request.table.is_none(),
-            request.info.has("CurrConns"),
-            request.info.has("Pid")
+            request.info.contains("CurrConns"),
+            request.info.contains("Pid")
         ),
         (true, true, false)
     );
@@ -212,7 +212,7 @@ fn only_referenced_data_is_requested() {
 
 #[test]
 fn unknown_inputs_and_runtime_errors_yield_no_value() {
-    let unknown = |source: &str| value(source).unwrap_err();
+    let unknown = |source: &str| eval(source).unwrap_err();
     assert!(unknown("up('solo')").contains("cannot determine"));
     assert!(unknown("up('missing')").contains("unknown backend \"missing\""));
     assert!(unknown("lbs.all(lb, lb.servers.all(s, s.slim > 0))").contains("no slim"));
@@ -220,7 +220,7 @@ fn unknown_inputs_and_runtime_errors_yield_no_value() {
     assert!(unknown("lbs[7].id").contains("out of range"));
     assert!(unknown("max([])").contains("empty list"));
     let expression = Expression::compile("size(lbs) > 0").unwrap();
-    let mut gathered = asked(&expression, &["lb1"]);
+    let mut gathered = gather(&expression, &["lb1"]);
     gathered.missing.push(Missing {
         node_id: "lb2".into(),
         reason: "it is dead".into(),
@@ -236,9 +236,9 @@ fn renamed_fields_work_under_both_names() {
         Expression::compile("lbs[0].info.TotalSplicdedBytesOut + lbs[0].info.TotalSplicedBytesOut")
             .unwrap();
     for name in ["TotalSplicdedBytesOut", "TotalSplicedBytesOut"] {
-        let mut gathered = asked(&expression, &["lb1"]);
+        let mut gathered = gather(&expression, &["lb1"]);
         let info = ProcessInfo::parse(&format!("{name}: 21\nBootTime_ms: 94\n"));
-        let lines = info.lines(&expression.wanted().info);
+        let lines = info.lines(&expression.part_request().info);
         assert_eq!(lines, format!("{name}: 21\n"));
         gathered.parts[0].info = ProcessInfo::parse(&lines);
         assert_eq!(expression.answer(&gathered, 0).outcome, Ok(json!(42)), "{name}");
@@ -260,12 +260,12 @@ fn manual_documents_every_function() {
 }
 
 /// Evaluates an expression with a small budget.
-fn value_for_little(source: &str) -> Result<Value, String> {
+fn eval_with_small_budget(source: &str) -> Result<Value, String> {
     let expression = Expression::compile(source).map_err(|error| error.to_string())?;
-    let gathered = asked(&expression, &["lb1", "lb2"]);
+    let gathered = gather(&expression, &["lb1", "lb2"]);
     let mut budget = Budget::for_test(1_000_000, 1 << 20);
-    on_a_deep_stack(|| {
-        evaluate::evaluate(&expression.root, &expression.needs, &gathered, &mut budget)
+    with_large_stack(|| {
+        evaluate::evaluate(&expression.root, &expression.dependencies, &gathered, &mut budget)
     })?
 }
 
@@ -307,17 +307,17 @@ fn expensive_expressions_exhaust_the_budget() {
             "x".repeat(3_000)
         ),
     ] {
-        let message = value_for_little(&source).expect_err(&source);
+        let message = eval_with_small_budget(&source).expect_err(&source);
         assert!(message.contains("evaluation aborted"), "{source}: {message}");
     }
     // A typical query stays far below the limit.
     let source = "lbs.all(lb, lb.servers.all(s, s.scur < 5 && s.state != 'maint'))";
-    assert_eq!(value_for_little(source), Ok(json!(true)));
+    assert_eq!(eval_with_small_budget(source), Ok(json!(true)));
     // Temporaries are released after each comparison.
     let compared = format!(
         "{digits}.all(a,{digits}.all(b,{digits}.all(c,{digits}.all(d,'up' in ['up','drain']))))"
     );
-    assert_eq!(value_for_little(&compared), Ok(json!(true)));
+    assert_eq!(eval_with_small_budget(&compared), Ok(json!(true)));
 }
 
 #[test]
@@ -340,17 +340,17 @@ fn single_pass_fits_the_per_row_budget() {
         csv += "\n";
     }
     let expression = Expression::compile("lbs.map(lb, lb.servers)").unwrap();
-    let reading = Reading {
+    let reading = NodeReading {
         statistics: Statistics::parse(&csv).unwrap(),
         ..reading("lb1")
     };
-    let gathered = Asked {
-        parts: vec![expression.wanted().part(&reading)],
-        ..Asked::default()
+    let gathered = GatheredParts {
+        parts: vec![expression.part_request().extract(&reading)],
+        ..GatheredParts::default()
     };
-    let mut budget = Budget::of_rows_alone(rows);
-    let result = on_a_deep_stack(|| {
-        evaluate::evaluate(&expression.root, &expression.needs, &gathered, &mut budget)
+    let mut budget = Budget::per_row_only(rows);
+    let result = with_large_stack(|| {
+        evaluate::evaluate(&expression.root, &expression.dependencies, &gathered, &mut budget)
     });
     println!("budget remaining after {rows} rows: {budget:?}");
     let servers = result.unwrap().unwrap();
@@ -363,7 +363,7 @@ fn type_size_and_result_depth_are_bounded() {
     let error = Expression::compile(&source).unwrap_err();
     assert!(error.message.contains("a map key must be a string"), "{error}");
     let deep = format!("[1]{}", ".map(a,[a])".repeat(300));
-    assert!(value(&deep).unwrap_err().contains("nested too deeply"));
+    assert!(eval(&deep).unwrap_err().contains("nested too deeply"));
 }
 
 #[test]
@@ -378,14 +378,14 @@ fn longest_and_deepest_expressions_terminate() {
     for text in [&chain, &selects, &ands, &brackets, &lists, &minus] {
         assert!(fits(text), "{}", text.len());
     }
-    assert_eq!(value(&chain), Ok(json!(2_000)));
-    assert_eq!(value(&ands), Ok(json!(true)));
-    assert!(value(&selects).is_err());
-    assert!(value(&brackets).is_err());
-    let _ = value(&lists);
-    let _ = value(&minus);
+    assert_eq!(eval(&chain), Ok(json!(2_000)));
+    assert_eq!(eval(&ands), Ok(json!(true)));
+    assert!(eval(&selects).is_err());
+    assert!(eval(&brackets).is_err());
+    let _ = eval(&lists);
+    let _ = eval(&minus);
     assert!(
-        value(&"1".repeat(MAX_BYTES + 1))
+        eval(&"1".repeat(MAX_BYTES + 1))
             .unwrap_err()
             .contains("the limit is 4096")
     );

@@ -78,11 +78,11 @@ impl Type {
     }
 
     pub(super) fn is_key(&self) -> bool {
-        self.is_open() || matches!(self, Self::Bool | Self::Int | Self::Uint | Self::String)
+        self.is_dynamic() || matches!(self, Self::Bool | Self::Int | Self::Uint | Self::String)
     }
 
     /// Returns whether the type is unknown at compile time.
-    pub(super) fn is_open(&self) -> bool {
+    pub(super) fn is_dynamic(&self) -> bool {
         matches!(self, Self::Dyn | Self::Never)
     }
 

@@ -1,11 +1,11 @@
 //! A simulated agent process. It drives the production state machines, tracks their pending calls, and emits an
 //! [`Effect`] for every action on the outside world.
 
-mod catching_up;
+mod catch_up;
 mod publisher;
-mod succeeding;
-pub(crate) mod trying;
-mod writing;
+mod failover;
+pub(crate) mod canary;
+mod writes;
 
 use std::collections::{BTreeMap, HashMap, HashSet};
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
@@ -13,28 +13,28 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use hafleet_cluster::leadership::Role;
-use hafleet_cluster::machines::gather::{Gathering, Visit};
-use hafleet_cluster::machines::repair::{Course, Fetch};
+use hafleet_cluster::machines::gather::{GatherState, ConflictSync};
+use hafleet_cluster::machines::repair::{RepairState, RevisionFetch};
 use hafleet_cluster::machines::succession::Succession;
 use hafleet_cluster::machines::write::{self, Push};
 use hafleet_cluster::machines::{
-    AskError, Clock, Documents, LinkStatus, Membership, MembershipConfig, OwnReport, ResolvedSeeds,
-    Storage, Surroundings, answer, blank_report, hanging,
+    PeerCallError, Clock, Documents, LinkStatus, Membership, MembershipConfig, LocalReport, ResolvedSeeds,
+    Storage, MembershipInputs, handlers, blank_report, hanging,
 };
 use hafleet_cluster::{
-    HISTORY_LIMIT, Inquiry, LinkState, MEMBER_RETENTION, StoreError, Timing, View, WriteError,
-    Written,
+    HISTORY_LIMIT, RevocationQuery, LinkState, MEMBER_RETENTION, StoreError, Timing, View, WriteError,
+    WriteReceipt,
 };
 use hafleet_model::report::NodeReport;
 use hafleet_model::{DocumentKind, FleetName, NodeId, Term};
 
-use crate::flaw::Keeping;
+use crate::flaw::FlawInjector;
 use crate::gossip::Gossip;
-use crate::packet::{Answer, CloudRequest, Packet, Reply, Request, refused};
+use crate::packet::{Response, CloudRequest, Packet, Reply, Request, to_call_error};
 use crate::plan::Millis;
 
 use publisher::Publisher;
-use writing::Writing;
+use writes::ActiveWrite;
 
 /// The documents that the simulation writes: the spec, which needs a quorum; the endpoints, which do not; the
 /// overrides, which define rollouts; and the blocklist, which was added in a later release.
@@ -45,11 +45,11 @@ pub(crate) const KINDS: [DocumentKind; 4] = [
     DocumentKind::Blocks,
 ];
 /// The index offset for the addresses of decommissioned seeds.
-const GONE: usize = 100;
+const DECOMMISSIONED_OFFSET: usize = 100;
 /// A term that no fleet can reach legitimately.
-const FAR_TERM: Term = Term(1 << 50);
+const IMPLAUSIBLE_TERM: Term = Term(1 << 50);
 /// Shorter than the real fetch timeout, because the keep-alive closes a dead connection first.
-const FETCH_DEADLINE: Millis = 5_000;
+const FETCH_TIMEOUT: Millis = 5_000;
 
 /// An action or notification that a process passes to the event loop.
 #[derive(Debug)]
@@ -59,7 +59,7 @@ pub(crate) enum Effect {
         packet: Packet,
     },
     /// Fails the call if it has no reply after the given time.
-    Expire {
+    StartTimeout {
         call: u64,
         after: Millis,
     },
@@ -68,27 +68,27 @@ pub(crate) enum Effect {
         request: CloudRequest,
     },
     /// Schedules an early refresh.
-    Look,
-    Written {
+    Refresh,
+    WriteFinished {
         id: u64,
-        result: Result<Written, WriteError>,
+        result: Result<WriteReceipt, WriteError>,
     },
-    Changed,
+    DocumentsChanged,
     /// The node has become the leader through a succession.
     Elected,
-    Note(String),
+    Trace(String),
 }
 
 /// The operation that is waiting for a reply. A `usize` is an index into [`KINDS`].
 #[derive(Debug)]
-enum Purpose {
+enum PendingCall {
     Heads(usize, NodeId),
     FetchForWrite(usize),
     Push(usize, NodeId, Push),
     Repair(usize),
-    List,
-    Gather,
-    Vet(NodeId),
+    ListConflicts,
+    FetchConflict,
+    Revocations(NodeId),
     Cloud,
     /// A promise that confirms the term.
     Vote(NodeId),
@@ -97,52 +97,52 @@ enum Purpose {
 }
 
 #[derive(Debug)]
-pub(crate) struct Setting {
+pub(crate) struct ProcessConfig {
     pub(crate) index: usize,
     pub(crate) nodes: usize,
     /// Whether two of the node's three seeds are decommissioned machines.
-    pub(crate) is_new: bool,
+    pub(crate) is_replacement: bool,
     pub(crate) fleet: FleetName,
     pub(crate) clock: Clock,
-    pub(crate) detection: Millis,
+    pub(crate) detection_timeout: Millis,
     /// A number that identifies this process among all processes of all nodes.
     pub(crate) epoch: u64,
-    pub(crate) keeping: Keeping,
-    pub(crate) knows_outcast: bool,
+    pub(crate) injector: FlawInjector,
+    pub(crate) has_revocation_list: bool,
     pub(crate) is_traced: bool,
 }
 
 /// The volatile state of a node, which is lost when the node stops.
 #[derive(Debug)]
-pub(crate) struct Run {
-    setting: Setting,
+pub(crate) struct NodeProcess {
+    config: ProcessConfig,
     pub(crate) id: NodeId,
     pub(crate) generation: u64,
     pub(crate) documents: Arc<Documents>,
     membership: Membership,
-    own: Arc<OwnReport>,
+    local_report: Arc<LocalReport>,
     pub(crate) view: Arc<View>,
     pub(crate) gossip: Gossip,
     pub(crate) links: HashMap<SocketAddr, LinkStatus>,
-    ready: [Option<Term>; KINDS.len()],
-    writes: [Option<Writing>; KINDS.len()],
-    courses: Vec<Course>,
-    fetches: [Option<Fetch>; KINDS.len()],
-    gathering: Gathering,
-    visit: Option<Visit>,
+    prepared_terms: [Option<Term>; KINDS.len()],
+    writes: [Option<ActiveWrite>; KINDS.len()],
+    repairs: Vec<RepairState>,
+    fetches: [Option<RevisionFetch>; KINDS.len()],
+    gather_state: GatherState,
+    conflict_sync: Option<ConflictSync>,
     publisher: Publisher,
-    read: trying::Read,
-    inquiry: Inquiry,
+    rollout_state: canary::RolloutState,
+    revocation_query: RevocationQuery,
     succession: Option<Succession>,
-    attempts: u64,
+    succession_attempts: u64,
     /// The term won in the last succession, until the next refresh consumes it.
-    elected: Option<Term>,
+    elected_term: Option<Term>,
     /// Whether the node rejects connections from the revoked node.
-    pub(crate) knows_outcast: bool,
-    calls: BTreeMap<u64, Purpose>,
+    pub(crate) has_revocation_list: bool,
+    calls: BTreeMap<u64, PendingCall>,
     next_call: u64,
     pub(crate) effects: Vec<Effect>,
-    pub(crate) is_look_due: bool,
+    pub(crate) is_refresh_scheduled: bool,
 }
 
 pub(crate) fn node_id(index: usize) -> Option<NodeId> {
@@ -158,20 +158,20 @@ pub(crate) fn address(index: usize) -> SocketAddr {
     SocketAddr::new(IpAddr::V4(Ipv4Addr::new(192, 0, 2, last_octet)), 7400)
 }
 
-fn seconds(millis: Millis) -> Duration {
+fn to_duration(millis: Millis) -> Duration {
     Duration::from_millis(millis)
 }
-impl Run {
+impl NodeProcess {
     /// Starts a process from the state in `storage`.
     pub(crate) fn start(
-        process_config: Setting,
+        process_config: ProcessConfig,
         storage: &Arc<dyn Storage>,
     ) -> Result<Option<Self>, StoreError> {
         let Some(id) = node_id(process_config.index) else {
             return Ok(None);
         };
         let clock = process_config.clock.clone();
-        let (started_at, has_revocation_list) = (clock.now(), process_config.knows_outcast);
+        let (started_at, has_revocation_list) = (clock.now(), process_config.has_revocation_list);
         let generation = storage.begin_generation(&id, clock.now_ms())?;
         let documents = Documents::load(
             Arc::clone(storage),
@@ -180,20 +180,20 @@ impl Run {
             Arc::default(),
         )?;
         let documents = Arc::new(documents);
-        if !process_config.knows_outcast && process_config.keeping.asks_first() {
+        if !process_config.has_revocation_list && process_config.injector.checks_revocations() {
             documents.revocation_check().begin();
         }
         let report = NodeReport {
             is_settling: true,
             ..blank_report(id.clone(), generation, address(process_config.index))
         };
-        let local_report = OwnReport::new(report, Arc::default());
+        let local_report = LocalReport::new(report, Arc::default());
         let timing = Timing::default();
         let membership_config = MembershipConfig {
-            me: id.clone(),
+            local_id: id.clone(),
             timing,
             retention: MEMBER_RETENTION,
-            removed: |_| None,
+            parse_removed: |_| None,
         };
         let membership = Membership::new(
             membership_config,
@@ -202,104 +202,104 @@ impl Run {
             Arc::clone(&local_report),
             clock,
         )?;
-        let view = Arc::new(membership.first_view()?);
+        let view = Arc::new(membership.initial_view()?);
         let interval = timing.gossip_interval;
-        let repairs = KINDS.map(|kind| Course::new(kind, interval / 4, interval * 2));
-        let gossip = Gossip::new(process_config.index, generation, local_report.read(), process_config.detection);
+        let repairs = KINDS.map(|kind| RepairState::new(kind, interval / 4, interval * 2));
+        let gossip = Gossip::new(process_config.index, generation, local_report.snapshot(), process_config.detection_timeout);
         Ok(Some(Self {
             next_call: process_config.epoch << 32,
-            setting: process_config,
+            config: process_config,
             id,
             generation,
             documents,
             membership,
-            own: local_report,
+            local_report,
             view,
             gossip,
             links: HashMap::new(),
-            ready: [None; KINDS.len()],
+            prepared_terms: [None; KINDS.len()],
             writes: [const { None }; KINDS.len()],
-            courses: repairs.into(),
+            repairs: repairs.into(),
             fetches: [const { None }; KINDS.len()],
-            gathering: Gathering::new(interval * 2),
-            visit: None,
+            gather_state: GatherState::new(interval * 2),
+            conflict_sync: None,
             publisher: Publisher::default(),
-            read: trying::Read::default(),
-            inquiry: Inquiry::new(false, started_at),
+            rollout_state: canary::RolloutState::default(),
+            revocation_query: RevocationQuery::new(false, started_at),
             succession: None,
-            attempts: 0,
-            elected: None,
-            knows_outcast: has_revocation_list,
+            succession_attempts: 0,
+            elected_term: None,
+            has_revocation_list,
             calls: BTreeMap::new(),
-            effects: vec![Effect::Look],
-            is_look_due: false,
+            effects: vec![Effect::Refresh],
+            is_refresh_scheduled: false,
         }))
     }
 
     pub(crate) fn epoch(&self) -> u64 {
-        self.setting.epoch
+        self.config.epoch
     }
 
-    fn note(&mut self, message: impl FnOnce() -> String) {
-        if self.setting.is_traced {
-            self.effects.push(Effect::Note(message()));
+    fn log(&mut self, message: impl FnOnce() -> String) {
+        if self.config.is_traced {
+            self.effects.push(Effect::Trace(message()));
         }
     }
 
     /// Returns the term that this node claims in gossip.
     pub(crate) fn claim(&self) -> Option<Term> {
-        self.own.read().report.claim
+        self.local_report.snapshot().report.claim
     }
 
     /// Updates the membership view, gossips any changes and starts all work that is due.
-    pub(crate) fn look(&mut self, now: Millis) {
-        let seeds = (0..self.setting.nodes.min(3)).map(|index| {
-            let is_decommissioned = self.setting.is_new && index > 0;
-            let address = address(if is_decommissioned { GONE + index } else { index });
+    pub(crate) fn refresh(&mut self, now: Millis) {
+        let seeds = (0..self.config.nodes.min(3)).map(|index| {
+            let is_decommissioned = self.config.is_replacement && index > 0;
+            let address = address(if is_decommissioned { DECOMMISSIONED_OFFSET + index } else { index });
             (address.to_string(), vec![address])
         });
-        let inputs = Surroundings {
-            heard: self.gossip.heard(now, self.setting.keeping),
+        let inputs = MembershipInputs {
+            gossip: self.gossip.snapshot(now, self.config.injector),
             links: self.links.clone(),
-            own_addresses: HashSet::from([address(self.setting.index)]),
+            local_addresses: HashSet::from([address(self.config.index)]),
             seeds: ResolvedSeeds::new(seeds),
         };
-        let update = self.membership.look(&inputs);
-        let should_start_succession = update.is_to_ask;
+        let update = self.membership.refresh(&inputs);
+        let should_start_succession = update.should_start_succession;
         if *self.view != update.view {
             let previous = Arc::clone(&self.view);
             self.view = Arc::new(update.view);
             let (old_role, new_role) = (&previous.leadership.role, &self.view.leadership.role);
             if old_role != new_role {
                 let message = format!("{new_role:?}");
-                self.note(|| message);
+                self.log(|| message);
             }
         }
         if self.gossip.publish(update.facts) {
-            self.gossip_to_live();
+            self.gossip_to_live_peers();
         }
-        let elected = self.elected.take().map(Role::Leader);
+        let elected = self.elected_term.take().map(Role::Leader);
         if elected.is_some_and(|elected| elected == self.view.leadership.role) {
             self.effects.push(Effect::Elected);
         }
         if should_start_succession {
-            self.ask_who_leads();
+            self.start_succession();
         }
-        self.ask_first();
-        self.draw_origin();
-        self.end_trials(now);
-        self.lead_on(now);
-        self.pump();
+        self.query_revocations();
+        self.ensure_origin();
+        self.remove_finished_rollout(now);
+        self.advance_rollout(now);
+        self.catch_up();
     }
 
-    fn gossip_to_live(&mut self) {
+    fn gossip_to_live_peers(&mut self) {
         let entries = self.gossip.entries();
         let view = Arc::clone(&self.view);
         for id in write::live_peers(&view) {
             if let Some(to) = index_of(&id) {
                 let packet = Packet::Gossip {
                     entries: entries.clone(),
-                    is_answer: true,
+                    is_reply: true,
                 };
                 self.effects.push(Effect::Send { to, packet });
             }
@@ -308,46 +308,46 @@ impl Run {
 
     /// Announces a graceful shutdown.
     pub(crate) fn leave(&mut self) {
-        self.own.change(|facts| {
+        self.local_report.update(|facts| {
             facts.has_left = true;
             Arc::make_mut(&mut facts.report).claim = None;
         });
-        if self.gossip.publish(self.own.read()) {
-            self.gossip_to_live();
+        if self.gossip.publish(self.local_report.snapshot()) {
+            self.gossip_to_live_peers();
         }
     }
 
     /// Reports the hung disk in gossip and follows whichever node leads now.
-    pub(crate) fn step_back(&mut self, now: Millis) {
-        let facts = hanging::say(&self.gossip.said());
+    pub(crate) fn handle_hung_disk(&mut self, now: Millis) {
+        let facts = hanging::degraded_facts(&self.gossip.local_facts());
         if self.gossip.publish(facts) {
-            self.gossip_to_live();
+            self.gossip_to_live_peers();
         }
-        let gossip = self.gossip.heard(now, self.setting.keeping);
+        let gossip = self.gossip.snapshot(now, self.config.injector);
         let mut view = View::clone(&self.view);
-        view.leadership = hanging::follow(&gossip, &self.id, view.leadership.term);
+        view.leadership = hanging::leadership_status(&gossip, &self.id, view.leadership.term);
         self.view = Arc::new(view);
     }
 
     /// Returns whether the node has not yet been admitted to the quorum.
     pub(crate) fn is_new(&self) -> bool {
-        self.view.own().is_none_or(|member| member.report.is_new)
+        self.view.local_member().is_none_or(|member| member.report.is_new)
     }
 
     /// Handles a request with an implausible term from `caller`.
-    pub(crate) fn hear_far_term(&mut self, caller: usize) {
-        if self.setting.keeping.believes_any_term() {
-            self.take_far_term();
+    pub(crate) fn receive_implausible_term(&mut self, caller: usize) {
+        if self.config.injector.accepts_implausible_terms() {
+            self.store_implausible_term();
         }
         let call = self.next_call;
         self.next_call += 1;
-        self.answer(caller, call, Request::Heads { term: FAR_TERM });
+        self.on_request(caller, call, Request::Heads { term: IMPLAUSIBLE_TERM });
     }
 
-    pub(crate) fn take_far_term(&mut self) {
+    pub(crate) fn store_implausible_term(&mut self) {
         // A disk error is reported by the next operation that needs the disk.
-        let _ = self.documents.raise_term(FAR_TERM);
-        self.effects.push(Effect::Look);
+        let _ = self.documents.raise_term(IMPLAUSIBLE_TERM);
+        self.effects.push(Effect::Refresh);
     }
 
     /// Returns the index of the node that this node considers the leader.
@@ -360,167 +360,167 @@ impl Run {
     }
 
     /// Returns the index of peer `id` if its link can be used for a call.
-    fn way(&self, id: &NodeId) -> Option<usize> {
+    fn linked_peer(&self, id: &NodeId) -> Option<usize> {
         let index = index_of(id)?;
         let link = self.links.get(&address(index))?;
         let is_usable = link.peer.is_some() && !matches!(link.state, LinkState::Refused { .. });
         is_usable.then_some(index)
     }
 
-    fn ask(&mut self, to: usize, request: Request, timeout: Millis, pending: Purpose) {
+    fn call_peer(&mut self, to: usize, request: Request, timeout: Millis, pending: PendingCall) {
         let call = self.next_call;
         self.next_call += 1;
         self.calls.insert(call, pending);
         let packet = Packet::Request { call, request };
         self.effects.push(Effect::Send { to, packet });
-        self.effects.push(Effect::Expire {
+        self.effects.push(Effect::StartTimeout {
             call,
             after: timeout,
         });
     }
 
     /// Fails `call` with a timeout if it is still pending.
-    pub(crate) fn expire(&mut self, call: u64) {
-        self.reply(call, Err(AskError::TimedOut(seconds(FETCH_DEADLINE))));
+    pub(crate) fn on_timeout(&mut self, call: u64) {
+        self.on_reply(call, Err(PeerCallError::TimedOut(to_duration(FETCH_TIMEOUT))));
     }
 
     /// Passes the result of `call` to the operation that is waiting for it.
-    pub(crate) fn reply(&mut self, call: u64, reply: Reply) {
+    pub(crate) fn on_reply(&mut self, call: u64, reply: Reply) {
         let Some(pending) = self.calls.remove(&call) else {
             return;
         };
         match pending {
-            Purpose::Heads(index, id) => {
+            PendingCall::Heads(index, id) => {
                 let heads = reply.and_then(|response| match response {
-                    Answer::Heads(heads) => Ok(heads),
-                    _ => Err(nonsense()),
+                    Response::Heads(heads) => Ok(heads),
+                    _ => Err(unexpected_response()),
                 });
                 if let Some(active) = &mut self.writes[index] {
-                    active.answers.push((id, heads));
-                    active.waits_for -= 1;
-                    if active.waits_for == 0 {
-                        self.heads_are_in(index);
+                    active.heads.push((id, heads));
+                    active.pending_replies -= 1;
+                    if active.pending_replies == 0 {
+                        self.on_heads_collected(index);
                     }
                 }
             }
-            Purpose::FetchForWrite(index) => {
-                let adopted = self.take_in(reply);
+            PendingCall::FetchForWrite(index) => {
+                let adopted = self.adopt_reply(reply);
                 if let Some(active) = &self.writes[index] {
-                    let step = active.write.fetched(adopted);
-                    self.go_on(index, step);
+                    let step = active.write.on_fetched(adopted);
+                    self.advance_write(index, step);
                 }
             }
-            Purpose::Push(index, id, push) => self.push_answered(index, id, push, reply),
-            Purpose::Repair(index) => {
-                let adopted = self.take_in(reply);
+            PendingCall::Push(index, id, push) => self.on_push_reply(index, id, push, reply),
+            PendingCall::Repair(index) => {
+                let adopted = self.adopt_reply(reply);
                 if let Some(mut fetch) = self.fetches[index].take() {
                     match adopted {
-                        Ok(()) => self.end_fetch(index, fetch, true),
+                        Ok(()) => self.finish_fetch(index, fetch, true),
                         Err(error) => {
-                            fetch.failed(error);
+                            fetch.record_failure(error);
                             self.fetches[index] = Some(fetch);
-                            self.fetch_on(index);
+                            self.fetch_from_next_holder(index);
                         }
                     }
                 }
             }
-            Purpose::List | Purpose::Gather => self.visit_answered(reply),
-            Purpose::Vet(id) => self.vetted(id, reply),
-            Purpose::Cloud => {}
-            Purpose::Vote(peer) => self.on_vote_reply(&peer, &reply),
-            Purpose::Succession(attempt, id) => self.succession_answered(attempt, &id, reply),
+            PendingCall::ListConflicts | PendingCall::FetchConflict => self.on_conflict_sync_reply(reply),
+            PendingCall::Revocations(id) => self.on_revocations_reply(id, reply),
+            PendingCall::Cloud => {}
+            PendingCall::Vote(peer) => self.on_vote_reply(&peer, &reply),
+            PendingCall::Succession(attempt, id) => self.on_succession_reply(attempt, &id, reply),
         }
     }
 
     /// Handles a peer's request and sends the reply.
-    pub(crate) fn answer(&mut self, from: usize, call: u64, request: Request) {
+    pub(crate) fn on_request(&mut self, from: usize, call: u64, request: Request) {
         let Some(leader) = node_id(from) else {
             return;
         };
         let reply = match request {
-            Request::Heads { term } => answer::heads(&self.documents, &leader, term)
-                .map(Answer::Heads)
-                .map_err(refused),
+            Request::Heads { term } => handlers::heads(&self.documents, &leader, term)
+                .map(Response::Heads)
+                .map_err(to_call_error),
             Request::Store {
                 term,
                 origin,
                 document,
                 ancestry,
             } => {
-                let (kind, revision_id) = (document.kind(), document.stamp());
+                let (kind, revision_id) = (document.kind(), document.revision_id());
                 let document = (*document).clone();
-                let leader = answer::Leader {
+                let leader = handlers::Leader {
                     id: &leader,
                     term,
                     origin,
                 };
-                let stored = answer::store(&self.documents, leader, document, &ancestry);
-                self.note(|| format!("received {kind} {revision_id} from n{from}: {stored:?}"));
-                self.effects.push(Effect::Changed);
-                self.effects.push(Effect::Look);
+                let stored = handlers::store(&self.documents, leader, document, &ancestry);
+                self.log(|| format!("received {kind} {revision_id} from n{from}: {stored:?}"));
+                self.effects.push(Effect::DocumentsChanged);
+                self.effects.push(Effect::Refresh);
                 stored
-                    .map(|outcome| Answer::Pushed(outcome.into()))
-                    .map_err(refused)
+                    .map(|outcome| Response::Pushed(outcome.into()))
+                    .map_err(to_call_error)
             }
-            Request::Fetch { kind, stamp: revision_id } => answer::fetch(&self.documents, kind, revision_id)
-                .map(|(document, ancestry)| Answer::Document(Box::new(document), ancestry))
-                .map_err(refused),
+            Request::Fetch { kind, stamp: revision_id } => handlers::fetch(&self.documents, kind, revision_id)
+                .map(|(document, ancestry)| Response::Document(Box::new(document), ancestry))
+                .map_err(to_call_error),
             Request::Conflicts { kind } => {
-                Ok(Answer::Conflicts(answer::conflicts(&self.documents, kind)))
+                Ok(Response::Conflicts(handlers::conflicts(&self.documents, kind)))
             }
-            Request::ThrownOut => Ok(Answer::ThrownOut(self.knows_outcast)),
-            Request::WhoLeads => self
+            Request::Revocations => Ok(Response::Revocations(self.has_revocation_list)),
+            Request::ReachableLeader => self
                 .membership
-                .leader_heard()
-                .map(Answer::Leader)
-                .map_err(refused),
+                .reachable_leader()
+                .map(Response::Leader)
+                .map_err(to_call_error),
         };
         let packet = Packet::Reply { call, reply };
         self.effects.push(Effect::Send { to: from, packet });
     }
 }
 
-fn nonsense() -> AskError {
-    AskError::Nonsense("unexpected response type".to_owned())
+fn unexpected_response() -> PeerCallError {
+    PeerCallError::InvalidResponse("unexpected response type".to_owned())
 }
 
-const ANSWER_DEADLINE: Millis = 2_000;
+const REVOCATIONS_TIMEOUT: Millis = 2_000;
 
-impl Run {
+impl NodeProcess {
     /// Requests the revocation list from the live peers until the startup check has finished. The node accepts no
     /// documents before then (I11).
-    pub(super) fn ask_first(&mut self) {
-        if self.documents.revocation_check().is_over() {
+    pub(super) fn query_revocations(&mut self) {
+        if self.documents.revocation_check().is_finished() {
             return;
         }
         let view = Arc::clone(&self.view);
-        for id in self.inquiry.to_ask(&view) {
+        for id in self.revocation_query.pending_peers(&view) {
             let is_pending =
-                |pending: &Purpose| matches!(pending, Purpose::Vet(peer) if *peer == id);
+                |pending: &PendingCall| matches!(pending, PendingCall::Revocations(peer) if *peer == id);
             if self.calls.values().any(is_pending) {
                 continue;
             }
-            if let Some(to) = self.way(&id) {
-                let pending = Purpose::Vet(id);
-                self.ask(to, Request::ThrownOut, ANSWER_DEADLINE, pending);
+            if let Some(to) = self.linked_peer(&id) {
+                let pending = PendingCall::Revocations(id);
+                self.call_peer(to, Request::Revocations, REVOCATIONS_TIMEOUT, pending);
             }
         }
-        let remaining = self.inquiry.left(&view, self.setting.clock.now());
+        let remaining = self.revocation_query.remaining(&view, self.config.clock.now());
         if remaining.is_some_and(|remaining| remaining.is_zero()) {
             self.documents.revocation_check().finish();
-            self.note(|| "finished the revocation check and accepts documents".to_owned());
+            self.log(|| "finished the revocation check and accepts documents".to_owned());
         }
     }
 
-    pub(super) fn vetted(&mut self, id: NodeId, reply: Reply) {
+    pub(super) fn on_revocations_reply(&mut self, id: NodeId, reply: Reply) {
         let result = reply.and_then(|result| match result {
-            Answer::ThrownOut(has_list) => Ok(has_list),
-            _ => Err(nonsense()),
+            Response::Revocations(has_list) => Ok(has_list),
+            _ => Err(unexpected_response()),
         });
         if let Ok(has_list) = result {
-            self.knows_outcast |= has_list;
-            self.inquiry.answered(id, self.setting.clock.now());
-            self.ask_first();
+            self.has_revocation_list |= has_list;
+            self.revocation_query.record_response(id, self.config.clock.now());
+            self.query_revocations();
         }
     }
 }

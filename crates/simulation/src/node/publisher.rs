@@ -5,15 +5,15 @@
 use std::collections::BTreeSet;
 
 use hafleet_cluster::leadership::Role;
-use hafleet_cluster::machines::{AskError, TermVote, is_far_above, write};
-use hafleet_model::moving::Fence;
+use hafleet_cluster::machines::{PeerCallError, TermVote, is_far_above, write};
+use hafleet_model::floating_ip::Fence;
 use hafleet_model::{NodeId, Term};
 
-use super::{Effect, Purpose, Run, index_of};
+use super::{Effect, PendingCall, NodeProcess, index_of};
 use crate::elastic_ip::Association;
-use crate::packet::{Basis, CloudReply, CloudRequest, Reply, Request};
+use crate::packet::{QuorumContext, CloudReply, CloudRequest, Reply, Request};
 use crate::plan::Millis;
-use crate::publication::{LEASE, Leading, Publication, Verdict};
+use crate::publication::{LEASE, LeaderContext, Publication, DnsDecision};
 
 const CLOUD_TIMEOUT: Millis = 4_000;
 const VOTE_TIMEOUT: Millis = 3_000;
@@ -45,13 +45,13 @@ struct PendingMove {
     holds_dns: bool,
 }
 
-impl Run {
+impl NodeProcess {
     /// Starts a round if this node leads and the previous round has finished.
     pub(crate) fn publish(&mut self, now: Millis) {
         let Role::Leader(term) = self.view.leadership.role else {
             return;
         };
-        let is_busy = |pending_call: &Purpose| matches!(pending_call, Purpose::Cloud | Purpose::Vote(_));
+        let is_busy = |pending_call: &PendingCall| matches!(pending_call, PendingCall::Cloud | PendingCall::Vote(_));
         if self.calls.values().any(is_busy) {
             return;
         }
@@ -72,9 +72,9 @@ impl Run {
     fn call_cloud(&mut self, request: CloudRequest) {
         let call = self.next_call;
         self.next_call += 1;
-        self.calls.insert(call, Purpose::Cloud);
+        self.calls.insert(call, PendingCall::Cloud);
         self.effects.push(Effect::Cloud { call, request });
-        self.effects.push(Effect::Expire {
+        self.effects.push(Effect::StartTimeout {
             call,
             after: CLOUD_TIMEOUT,
         });
@@ -83,22 +83,22 @@ impl Run {
     /// Follows the steps of `Cluster::confirm_term`.
     fn confirm_term(&mut self, next: AfterVote) {
         let (term, view) = (self.publisher.term, &self.view);
-        if !self.setting.keeping.confirms_terms() {
-            return self.finish_vote(next, view.has_majority());
+        if !self.config.injector.confirms_terms() {
+            return self.finish_vote(next, view.has_quorum());
         }
-        let may_win = view.leadership.role == Role::Leader(term) && view.has_majority();
+        let may_win = view.leadership.role == Role::Leader(term) && view.has_quorum();
         let peers = write::live_peers(view);
         let vote = may_win.then(|| TermVote::start(&self.id, view, term, peers, &self.documents));
         let Some(Ok(mut vote)) = vote else {
             return self.finish_vote(next, false);
         };
         for peer in vote.pending() {
-            match self.way(&peer) {
-                Some(to) => self.ask(
+            match self.linked_peer(&peer) {
+                Some(to) => self.call_peer(
                     to,
                     Request::Heads { term },
                     VOTE_TIMEOUT,
-                    Purpose::Vote(peer),
+                    PendingCall::Vote(peer),
                 ),
                 None => drop(vote.record(&peer, false)),
             }
@@ -107,10 +107,10 @@ impl Run {
     }
 
     pub(super) fn on_vote_reply(&mut self, peer: &NodeId, reply: &Reply) {
-        if let Err(AskError::LaterTerm(later)) = reply
+        if let Err(PeerCallError::LaterTerm(later)) = reply
             && !is_far_above(*later, self.publisher.term)
         {
-            self.learn(Some(*later));
+            self.learn_term(Some(*later));
         }
         if let Some((mut vote, next)) = self.publisher.vote.take() {
             vote.record(peer, reply.is_ok());
@@ -127,7 +127,7 @@ impl Run {
 
     fn finish_vote(&mut self, next: AfterVote, is_won: bool) {
         self.calls
-            .retain(|_, pending_call| !matches!(pending_call, Purpose::Vote(_)));
+            .retain(|_, pending_call| !matches!(pending_call, PendingCall::Vote(_)));
         match next {
             AfterVote::Read => {
                 self.publisher.is_confirmed = is_won;
@@ -157,40 +157,40 @@ impl Run {
                 association,
             } => (records, association),
             CloudReply::Moved { from, to } => {
-                let now = self.setting.clock.now();
-                return self.publisher.fence.moved(ALLOCATION_ID, from, to, now);
+                let now = self.config.clock.now();
+                return self.publisher.fence.record_move(ALLOCATION_ID, from, to, now);
             }
             CloudReply::Done => return,
         };
         let probe = |id: &NodeId| index_of(id).is_some_and(|index| !unreachable.contains(&index));
-        let has_quorum = self.view.has_majority() && self.publisher.is_confirmed;
-        let leader = Leading {
-            fleet: &self.setting.fleet,
+        let has_quorum = self.view.has_quorum() && self.publisher.is_confirmed;
+        let leader = LeaderContext {
+            fleet: &self.config.fleet,
             view: &self.view,
             term: self.publisher.term,
-            has_majority: self.setting.keeping.has_majority(has_quorum),
+            has_quorum: self.config.injector.assumes_quorum(has_quorum),
         };
         let publication = &mut self.publisher.publication;
         match publication.decide(&leader, &records, probe, now, nonce) {
-            Verdict::Write(changes) => {
-                self.note(|| format!("writes {changes:?}"));
-                let changes = self.setting.keeping.batch(changes, &records);
-                let quorum_context = self.basis(self.publisher.term_started);
-                self.call_cloud(CloudRequest::Change { changes, basis: quorum_context });
+            DnsDecision::Write(changes) => {
+                self.log(|| format!("writes {changes:?}"));
+                let changes = self.config.injector.batch(changes, &records);
+                let quorum_context = self.quorum_context(self.publisher.term_started);
+                self.call_cloud(CloudRequest::Change { changes, quorum_context });
             }
-            Verdict::Superseded(later) => {
-                self.note(|| format!("finds term {later} in DNS"));
-                self.learn(Some(later));
-                self.effects.push(Effect::Look);
+            DnsDecision::Superseded(later) => {
+                self.log(|| format!("finds term {later} in DNS"));
+                self.learn_term(Some(later));
+                self.effects.push(Effect::Refresh);
             }
-            Verdict::Nothing => {}
+            DnsDecision::NoChange => {}
         }
         self.plan_move(association, unreachable);
     }
 
     /// Moves the Elastic IP to this node if its current holder is out of service.
     fn plan_move(&mut self, mut from: Option<Association>, unreachable: &BTreeSet<usize>) {
-        let (has_quorum, now) = (self.view.has_majority(), self.setting.clock.now());
+        let (has_quorum, now) = (self.view.has_quorum(), self.config.clock.now());
         let fence = &mut self.publisher.fence;
         fence.observe(ALLOCATION_ID, &mut from, has_quorum, now);
         let is_served = from.is_some_and(|Association { node, .. }| {
@@ -203,28 +203,28 @@ impl Run {
         }
         self.confirm_term(AfterVote::Move(PendingMove {
             from,
-            to: self.setting.index,
+            to: self.config.index,
             holds_dns: self.publisher.publication.is_held(),
         }));
     }
 
     fn move_address(&mut self, pending: &PendingMove, has_quorum: bool) {
-        let now = self.setting.clock.now();
+        let now = self.config.clock.now();
         let PendingMove {
             from,
             to,
             holds_dns,
         } = *pending;
         let fence = &mut self.publisher.fence;
-        fence.set_quorum(has_quorum || !self.setting.keeping.fences_addresses(), now);
-        if fence.hold(ALLOCATION_ID, holds_dns, LEASE, now).is_none() {
-            let quorum_context = self.basis(self.publisher.round_started);
-            self.call_cloud(CloudRequest::Move { from, to, basis: quorum_context });
+        fence.set_quorum(has_quorum || !self.config.injector.fences_addresses(), now);
+        if fence.hold_reason(ALLOCATION_ID, holds_dns, LEASE, now).is_none() {
+            let quorum_context = self.quorum_context(self.publisher.round_started);
+            self.call_cloud(CloudRequest::Move { from, to, quorum_context });
         }
     }
 
-    fn basis(&self, since: Millis) -> Basis {
-        Basis {
+    fn quorum_context(&self, since: Millis) -> QuorumContext {
+        QuorumContext {
             since,
             members: self.view.known_count(),
         }

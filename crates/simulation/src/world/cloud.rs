@@ -2,12 +2,12 @@
 
 use std::collections::BTreeSet;
 
-use super::{Event, Step, World};
+use super::{Event, StepResult, World};
 use crate::node::index_of;
-use crate::packet::{Basis, CloudReply, CloudRequest};
-use crate::witness::Seen;
+use crate::packet::{QuorumContext, CloudReply, CloudRequest};
+use crate::checker::CheckResult;
 
-const LOST_RESPONSES: u64 = 10;
+const RESPONSE_LOSS_PERCENT: u64 = 10;
 
 impl World<'_> {
     pub(super) fn call_cloud(
@@ -16,28 +16,28 @@ impl World<'_> {
         epoch: u64,
         call: u64,
         request: CloudRequest,
-    ) -> Step {
+    ) -> StepResult {
         let reply = match request {
             CloudRequest::Read => CloudReply::State {
                 records: self.zone.records(),
                 association: self.elastic_ip.association(),
             },
-            CloudRequest::Change { changes, basis: quorum_context } => {
+            CloudRequest::Change { changes, quorum_context } => {
                 let is_applied = self.zone.apply(&changes);
                 let verb = if is_applied { "applies" } else { "rejects" };
-                self.tell(|| format!("Route 53 {verb} the batch of n{node}"));
+                self.log(|| format!("Route 53 {verb} the batch of n{node}"));
                 if is_applied {
                     let (has_quorum, now) = (self.has_reached_quorum(node, quorum_context), self.now());
                     let checked = self.zone.check(&changes, has_quorum, now);
-                    checked.map_err(|failure| self.broken(failure))?;
+                    checked.map_err(|failure| self.violation(failure))?;
                 }
                 CloudReply::Done
             }
-            CloudRequest::Move { from, to, basis: quorum_context } => match self.elastic_ip.move_to(from, to) {
+            CloudRequest::Move { from, to, quorum_context } => match self.elastic_ip.move_to(from, to) {
                 Some(association) => {
-                    self.tell(|| format!("n{node} moves the Elastic IP to n{to}"));
+                    self.log(|| format!("n{node} moves the Elastic IP to n{to}"));
                     self.check_move(node, quorum_context)
-                        .map_err(|failure| self.broken(failure))?;
+                        .map_err(|failure| self.violation(failure))?;
                     CloudReply::Moved {
                         from,
                         to: association,
@@ -46,7 +46,7 @@ impl World<'_> {
                 None => CloudReply::Done,
             },
         };
-        if self.machines[node].reaches_route53 && !self.rng.happens(LOST_RESPONSES) {
+        if self.machines[node].reaches_route53 && !self.rng.chance(RESPONSE_LOSS_PERCENT) {
             let delay = self.rng.between(20, 400);
             let event = Event::CloudReply {
                 node,
@@ -54,12 +54,12 @@ impl World<'_> {
                 call,
                 reply,
             };
-            self.after(delay, event);
+            self.schedule_after(delay, event);
         }
         Ok(())
     }
 
-    fn check_move(&self, node: usize, quorum_context: Basis) -> Seen {
+    fn check_move(&self, node: usize, quorum_context: QuorumContext) -> CheckResult {
         let holder = self.zone.lease_holder(quorum_context.since, self.now());
         match holder.filter(|holder| index_of(holder) != Some(node)) {
             Some(holder) if !self.has_reached_quorum(node, quorum_context) => Err((
@@ -72,7 +72,7 @@ impl World<'_> {
 
     /// Returns whether the network has connected `node` to a majority of the members at some time since
     /// `quorum_context.since`.
-    fn has_reached_quorum(&self, node: usize, quorum_context: Basis) -> bool {
+    fn has_reached_quorum(&self, node: usize, quorum_context: QuorumContext) -> bool {
         let unreachable = self.unreachable_from(node);
         let reached = (0..self.plan.nodes).filter(|peer| {
             *peer == node
@@ -85,7 +85,7 @@ impl World<'_> {
     /// Returns the nodes that are down, or partitioned from `node`.
     pub(super) fn unreachable_from(&self, node: usize) -> BTreeSet<usize> {
         let is_unreachable =
-            |peer: &usize| self.machines[*peer].run.is_none() || !self.network.carries(node, *peer);
+            |peer: &usize| self.machines[*peer].process.is_none() || !self.network.is_connected(node, *peer);
         (0..self.plan.nodes).filter(is_unreachable).collect()
     }
 }

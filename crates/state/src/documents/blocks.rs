@@ -1,16 +1,16 @@
 //! The blocklist document.
 
-use hafleet_model::{Blocks, BodyError, DocumentKind};
+use hafleet_model::{Blocklist, BodyError, DocumentKind};
 
 use super::timed::{Expiring, Timed};
 use crate::replicated::Replicated;
 
 /// The fleet's blocklist.
-pub type BlocksCache = Replicated<Timed<Blocks>>;
+pub type BlocksCache = Replicated<Timed<Blocklist>>;
 
-impl Expiring for Blocks {
+impl Expiring for Blocklist {
     const KIND: DocumentKind = DocumentKind::Blocks;
-    const CONTENDED: &'static str =
+    const CONTENTION_MESSAGE: &'static str =
         "the blocklist is being changed concurrently; nothing was written, try again";
 
     fn parse(body: &str) -> Result<Self, BodyError> {
@@ -21,7 +21,7 @@ impl Expiring for Blocks {
         self.next_expiry()
     }
 
-    fn holding(self, now_ms: i64) -> Self {
-        self.holding(now_ms)
+    fn without_expired(self, now_ms: i64) -> Self {
+        self.without_expired(now_ms)
     }
 }

@@ -5,65 +5,65 @@
 use std::sync::Arc;
 
 use hafleet_cluster::Cluster;
-use hafleet_model::{Document, DocumentKind, Endpoints, Header, Revision, Stamp, with_causes};
+use hafleet_model::{Document, DocumentKind, Endpoints, Header, Revision, RevisionId, with_causes};
 
-use super::endpoints_diff::difference;
+use super::endpoints_diff::summarize_change;
 use crate::replicated::{Author, Content, Draft, Replicated, UpdateError};
 
 /// The servers that discovery found.
-pub type EndpointsCache = Replicated<Newest>;
+pub type EndpointsCache = Replicated<LatestEndpoints>;
 
 /// The endpoints of one revision.
 #[derive(Debug, Clone, Default)]
-pub struct Found {
+pub struct EndpointsRevision {
     /// The revision ID, or `None` before the first revision, when the endpoints are empty.
-    pub stamp: Option<Stamp>,
+    pub id: Option<RevisionId>,
     pub endpoints: Arc<Endpoints>,
 }
 
-impl Found {
+impl EndpointsRevision {
     pub fn revision(&self) -> Option<Revision> {
-        self.stamp.map(|id| id.revision)
+        self.id.map(|id| id.revision)
     }
 }
 
 /// The cached state of the endpoints document.
 #[derive(Debug, Clone, Default)]
-pub struct Newest {
+pub struct LatestEndpoints {
     /// The newest readable revision.
-    pub found: Found,
+    pub readable: EndpointsRevision,
 
     /// The parse error of the newest revision, if it is unreadable.
-    pub problem: Option<String>,
+    pub error: Option<String>,
 }
 
 /// The result of looking up the endpoints that preceded a revision.
 #[derive(Debug)]
-pub enum Earlier {
+pub enum PreviousEndpoints {
     /// The closest earlier revision that is readable.
-    Found(Found),
+    Found(EndpointsRevision),
     /// No earlier endpoints exist.
-    Nothing,
+    Absent,
     /// The earlier revisions have been pruned or are unreadable.
     Unknown,
 }
 
-impl Content for Newest {
+impl Content for LatestEndpoints {
     const KIND: DocumentKind = DocumentKind::Endpoints;
-    const CONTENDED: &'static str = "the endpoints are being changed concurrently";
-    const ATTEMPTS: u32 = 5;
+    const CONTENTION_MESSAGE: &'static str = "the endpoints are being changed concurrently";
+    const MAX_ATTEMPTS: u32 = 5;
 
     fn load(&mut self, document: &Document, cluster: &Cluster) {
-        match read(document) {
-            Ok(readable) => (self.found, self.problem) = (readable, None),
+        match parse_revision(document) {
+            Ok(readable) => (self.readable, self.error) = (readable, None),
             Err(problem) => {
                 let revision = document.revision();
                 tracing::error!(%revision, problem, "ignoring an unreadable endpoints document");
-                self.problem = Some(format!("{revision}: {problem}"));
-                if self.found.stamp.is_none()
-                    && let Earlier::Found(readable) = Earlier::than(document.stamp(), cluster)
+                self.error = Some(format!("{revision}: {problem}"));
+                if self.readable.id.is_none()
+                    && let PreviousEndpoints::Found(readable) = PreviousEndpoints::before(document.revision_id(), cluster)
                 {
-                    self.found = readable;
+                    self.readable = readable;
                 }
             }
         }
@@ -75,11 +75,11 @@ impl EndpointsCache {
     pub async fn rewrite<F: Future<Output = Option<Endpoints>>>(
         &self,
         author: &str,
-        mut change: impl FnMut(Newest) -> F,
+        mut change: impl FnMut(LatestEndpoints) -> F,
     ) -> Result<Option<Header>, String> {
         let draft = |_| {
             let newest = self.newest();
-            let (before, desired) = (Arc::clone(&newest.found.endpoints), change(newest));
+            let (before, desired) = (Arc::clone(&newest.readable.endpoints), change(newest));
             async move {
                 let Some(desired) = desired.await else {
                     return Ok(None);
@@ -87,7 +87,7 @@ impl EndpointsCache {
                 let body = desired.body();
                 // Nodes must not receive a document that they cannot read.
                 Endpoints::parse(&body)?;
-                Ok::<_, UpdateError>(Some(Draft::new(body, difference(&before, &desired))))
+                Ok::<_, UpdateError>(Some(Draft::new(body, summarize_change(&before, &desired))))
             }
         };
         let written = self.update(Author::named(author), draft).await;
@@ -101,9 +101,9 @@ impl EndpointsCache {
     }
 }
 
-impl Earlier {
+impl PreviousEndpoints {
     /// Searches the history for the newest readable revision before `id`.
-    pub fn than(id: Stamp, cluster: &Cluster) -> Self {
+    pub fn before(id: RevisionId, cluster: &Cluster) -> Self {
         let kind = DocumentKind::Endpoints;
         let Ok(history) = cluster.history(kind) else {
             return Self::Unknown;
@@ -114,22 +114,22 @@ impl Earlier {
                 continue;
             }
             oldest = header.stamp;
-            let document = cluster.stamped(kind, header.stamp).ok().flatten();
-            if let Some(previous) = document.and_then(|document| read(&document).ok()) {
+            let document = cluster.revision_by_id(kind, header.stamp).ok().flatten();
+            if let Some(previous) = document.and_then(|document| parse_revision(&document).ok()) {
                 return Self::Found(previous);
             }
         }
         match oldest.revision.sequence {
-            1 => Self::Nothing,
+            1 => Self::Absent,
             _ => Self::Unknown,
         }
     }
 }
 
-fn read(document: &Document) -> Result<Found, String> {
+fn parse_revision(document: &Document) -> Result<EndpointsRevision, String> {
     let endpoints = Endpoints::parse(document.body()).map_err(|error| error.to_string())?;
-    Ok(Found {
-        stamp: Some(document.stamp()),
+    Ok(EndpointsRevision {
+        id: Some(document.revision_id()),
         endpoints: Arc::new(endpoints),
     })
 }

@@ -8,7 +8,7 @@ use hafleet_model::endpoints::{Endpoint, Service, ServiceKind};
 use hafleet_model::secrets::CertificateName;
 
 /// Reverts the services whose certificate is in `missing` to their state in `before`, and drops those that are new.
-pub fn without(
+pub fn revert_services_missing_certs(
     mut endpoints: Endpoints,
     missing: &BTreeSet<CertificateName>,
     before: &Endpoints,
@@ -36,7 +36,7 @@ pub fn without(
 }
 
 /// Returns whether both have the same servers and services. An empty backend is equivalent to an absent one.
-pub fn is_same(left: &Endpoints, right: &Endpoints) -> bool {
+pub fn endpoints_equivalent(left: &Endpoints, right: &Endpoints) -> bool {
     fn servers(endpoints: &Endpoints) -> impl Iterator<Item = (&String, &Vec<Endpoint>)> {
         endpoints.backends
             .iter()
@@ -46,10 +46,10 @@ pub fn is_same(left: &Endpoints, right: &Endpoints) -> bool {
 }
 
 /// The maximum number of backends listed in a change summary.
-const MAX_NAMED: usize = 5;
+const MAX_LISTED_BACKENDS: usize = 5;
 
 /// Summarizes the added and removed servers per backend, such as `app +2 -1`.
-pub(crate) fn difference(before: &Endpoints, after: &Endpoints) -> String {
+pub(crate) fn summarize_change(before: &Endpoints, after: &Endpoints) -> String {
     let names: BTreeSet<_> = before
         .backends
         .keys()
@@ -57,7 +57,7 @@ pub(crate) fn difference(before: &Endpoints, after: &Endpoints) -> String {
         .collect();
     let mut parts = Vec::new();
     for name in names {
-        let (old, new) = (before.of(name), after.of(name));
+        let (old, new) = (before.for_backend(name), after.for_backend(name));
         let old_names: BTreeSet<_> = old.iter().map(|server| &server.name).collect();
         let new_names: BTreeSet<_> = new.iter().map(|server| &server.name).collect();
         let added = new_names.difference(&old_names).count();
@@ -69,7 +69,7 @@ pub(crate) fn difference(before: &Endpoints, after: &Endpoints) -> String {
     if before.services != after.services {
         parts.push(format!("{} services", after.services.len()));
     }
-    abridged(parts, MAX_NAMED)
+    abridged(parts, MAX_LISTED_BACKENDS)
 }
 
 #[cfg(test)]

@@ -24,21 +24,21 @@ fn endpoints(backends: &[(&str, &[&str])]) -> Endpoints {
 
 #[test]
 fn empty_backend_equals_absent_backend() {
-    assert!(is_same(&endpoints(&[]), &endpoints(&[("app", &[])])));
-    assert!(!is_same(&endpoints(&[]), &endpoints(&[("app", &["a"])])));
+    assert!(endpoints_equivalent(&endpoints(&[]), &endpoints(&[("app", &[])])));
+    assert!(!endpoints_equivalent(&endpoints(&[]), &endpoints(&[("app", &["a"])])));
 }
 
 #[test]
 fn summary_counts_added_and_removed_servers() {
     let before = endpoints(&[("app", &["a", "b"]), ("same", &["x"])]);
     let after = endpoints(&[("app", &["b", "c", "d"]), ("same", &["x"])]);
-    assert_eq!(difference(&before, &after), "app +2 -1");
+    assert_eq!(summarize_change(&before, &after), "app +2 -1");
     let names: Vec<_> = (0..8).map(|number| format!("b{number}")).collect();
     let many: Vec<_> = names
         .iter()
         .map(|name| (name.as_str(), &["x"][..]))
         .collect();
-    let summary = difference(&endpoints(&[]), &endpoints(&many));
+    let summary = summarize_change(&endpoints(&[]), &endpoints(&many));
     assert!(summary.ends_with("b4 +1 -0 and 3 more"), "{summary}");
 }
 
@@ -66,7 +66,7 @@ fn only_services_with_missing_certificates_are_reverted() {
         service("c", 2, "bad.pem"),
     ]);
     let missing = [CertificateName::new("bad.pem").unwrap()].into();
-    let result = without(after, &missing, &before);
+    let result = revert_services_missing_certs(after, &missing, &before);
     let expected = [service("a", 1, "old.pem"), service("b", 2, "b.pem")];
     assert_eq!(result.services, expected);
 }

@@ -5,17 +5,17 @@ use std::future::ready;
 use std::sync::Arc;
 use std::time::Duration;
 
-use hafleet_cluster::Written;
-use hafleet_model::{BodyError, Document, DocumentKind, NodeId, Overrides, Texts};
+use hafleet_cluster::WriteReceipt;
+use hafleet_model::{BodyError, Document, DocumentKind, NodeId, Overrides, Attachments};
 
 use super::timed::{Expiring, Timed};
 use crate::replicated::{Author, Draft, Replicated, UpdateError};
 use crate::time::now_ms;
 
 /// The clock skew between successive leaders up to which the document's timestamps are not adjusted.
-const SLACK_MS: i64 = 2_000;
+const SKEW_TOLERANCE_MS: i64 = 2_000;
 /// The maximum wait for confirmation that a quorum has stored the newest revision. Gossip may lag.
-const SETTLING: Duration = Duration::from_secs(3);
+const CONFIRM_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// A new revision of the overrides.
 #[derive(Debug)]
@@ -25,13 +25,13 @@ pub struct OverridesUpdate {
     /// The comment in the document's history.
     pub comment: String,
     /// The files of the candidate spec, if the update starts a rollout or changes its candidate.
-    pub files: Texts,
+    pub files: Attachments,
 }
 
 impl OverridesUpdate {
     /// Returns an update without files.
     pub fn new(overrides: Overrides, comment: String) -> Self {
-        let files = Texts::default();
+        let files = Attachments::default();
         Self {
             overrides,
             comment,
@@ -45,7 +45,7 @@ pub type OverridesCache = Replicated<Timed<Overrides>>;
 
 impl Expiring for Overrides {
     const KIND: DocumentKind = DocumentKind::Overrides;
-    const CONTENDED: &'static str =
+    const CONTENTION_MESSAGE: &'static str =
         "overrides are being changed concurrently; nothing was written, try again";
 
     fn parse(body: &str) -> Result<Self, BodyError> {
@@ -56,8 +56,8 @@ impl Expiring for Overrides {
         self.next_expiry()
     }
 
-    fn holding(self, now_ms: i64) -> Self {
-        self.holding(now_ms)
+    fn without_expired(self, now_ms: i64) -> Self {
+        self.without_expired(now_ms)
     }
 }
 
@@ -74,7 +74,7 @@ pub fn removed_nodes(document: &Document) -> Option<BTreeSet<NodeId>> {
 }
 
 /// Returns whether both have a rollout with the same candidate.
-fn tries_the_same(left: &Overrides, right: &Overrides) -> bool {
+fn has_same_candidate(left: &Overrides, right: &Overrides) -> bool {
     let rollouts = left.rollout.as_ref().zip(right.rollout.as_ref());
     rollouts.is_some_and(|(left, right)| left.changes == right.changes)
 }
@@ -87,11 +87,11 @@ impl OverridesCache {
         &self,
         author: Author<'_>,
         change: impl Fn(&Overrides) -> Result<Option<OverridesUpdate>, E>,
-    ) -> Result<Option<Written>, E> {
+    ) -> Result<Option<WriteReceipt>, E> {
         let draft = |current: Option<Arc<Document>>| -> Result<Option<Draft>, E> {
             let stored = current.as_deref().map(Document::body).map(Overrides::parse);
             let stored = stored.transpose().map_err(UpdateError::from)?;
-            let stored = self.by_own_clock(stored.unwrap_or_default());
+            let stored = self.to_local_clock(stored.unwrap_or_default());
             let Some(mut update) = change(&stored)? else {
                 return Ok(None);
             };
@@ -102,8 +102,8 @@ impl OverridesCache {
             update.overrides.check_count().map_err(UpdateError::from)?;
             let mut draft = Draft::new(update.overrides.body(), update.comment);
             draft.texts = match current {
-                Some(current) if tries_the_same(&update.overrides, &stored) => {
-                    current.texts().clone()
+                Some(current) if has_same_candidate(&update.overrides, &stored) => {
+                    current.attachments().clone()
                 }
                 _ => update.files,
             };
@@ -116,24 +116,24 @@ impl OverridesCache {
     /// Returns whether the newest revision is committed, which is required before the next membership change.
     ///
     /// If the revision could still lose a conflict, the leader rewrites it as `author` to commit it.
-    pub async fn is_settled(&self, author: &str) -> bool {
+    pub async fn ensure_committed(&self, author: &str) -> bool {
         let Some(document) = self.document() else {
             return true;
         };
-        let confirmed = self.cluster.confirm(&document, author, SETTLING);
-        confirmed.await.holding.is_committed
+        let confirmed = self.cluster.ensure_committed(&document, author, CONFIRM_TIMEOUT);
+        confirmed.await.replication.is_committed
     }
 
     /// Converts the newest revision's timestamps from the writer's clock to this node's, preserving each entry's
     /// remaining time.
-    fn by_own_clock(&self, stored: Overrides) -> Overrides {
+    fn to_local_clock(&self, stored: Overrides) -> Overrides {
         let now_ms = now_ms();
         // This node is the leader, so its own clock is the reference.
-        self.set_clock(now_ms);
+        self.sync_clock(now_ms);
         let ahead_ms = now_ms.saturating_sub(self.newest().clock.now_ms());
         match ahead_ms.saturating_abs() {
-            ..=SLACK_MS => stored,
-            _ => stored.by_clock_ahead(ahead_ms),
+            ..=SKEW_TOLERANCE_MS => stored,
+            _ => stored.with_clock_offset(ahead_ms),
         }
     }
 }

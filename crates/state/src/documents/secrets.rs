@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use hafleet_cluster::Cluster;
-use hafleet_model::{Document, DocumentKind, Secrets, Stamp};
+use hafleet_model::{Document, DocumentKind, Secrets, RevisionId};
 use parking_lot::Mutex;
 
 use crate::replicated::{Content, Replicated};
@@ -11,11 +11,11 @@ use crate::vault::{Vault, VaultError};
 
 /// A marker for the encrypted document. It caches no [`Content`], because the key may arrive after the document.
 #[derive(Clone, Default)]
-pub struct Sealed;
+pub struct SealedSecrets;
 
-impl Content for Sealed {
+impl Content for SealedSecrets {
     const KIND: DocumentKind = DocumentKind::Secrets;
-    const CONTENDED: &'static str =
+    const CONTENTION_MESSAGE: &'static str =
         "certificates are being changed concurrently; nothing was written, try again";
 
     fn load(&mut self, _: &Document, _: &Cluster) {}
@@ -25,19 +25,19 @@ impl Content for Sealed {
 #[derive(Clone)]
 pub struct SecretStore {
     /// The encrypted document.
-    pub replicated: Replicated<Sealed>,
+    pub replicated: Replicated<SealedSecrets>,
     pub vault: Vault,
-    opened: Arc<Mutex<Option<Opened>>>,
+    decrypted: Arc<Mutex<Option<DecryptedRevision>>>,
 }
 
-type Opened = (Stamp, Arc<Secrets>);
+type DecryptedRevision = (RevisionId, Arc<Secrets>);
 
 impl SecretStore {
     pub(crate) fn new(cluster: Cluster, vault: Vault) -> Self {
         Self {
-            replicated: Replicated::new(cluster, Sealed),
+            replicated: Replicated::new(cluster, SealedSecrets),
             vault,
-            opened: Arc::default(),
+            decrypted: Arc::default(),
         }
     }
 
@@ -47,7 +47,7 @@ impl SecretStore {
     }
 
     /// Decrypts the newest revision.
-    pub fn open(&self) -> Result<Arc<Secrets>, VaultError> {
+    pub fn decrypt_newest(&self) -> Result<Arc<Secrets>, VaultError> {
         match self.document() {
             Some(document) => self.read(&document),
             None => Ok(Arc::default()),
@@ -56,14 +56,14 @@ impl SecretStore {
 
     /// Decrypts `document`. The result is cached until another revision is read.
     pub fn read(&self, document: &Document) -> Result<Arc<Secrets>, VaultError> {
-        let mut cache = self.opened.lock();
+        let mut cache = self.decrypted.lock();
         if let Some((id, secrets)) = &*cache
-            && *id == document.stamp()
+            && *id == document.revision_id()
         {
             return Ok(Arc::clone(secrets));
         }
         let secrets = Arc::new(self.vault.read(Some(document))?);
-        *cache = Some((document.stamp(), Arc::clone(&secrets)));
+        *cache = Some((document.revision_id(), Arc::clone(&secrets)));
         Ok(secrets)
     }
 }

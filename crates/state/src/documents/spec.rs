@@ -5,39 +5,39 @@ use std::sync::{Arc, Weak};
 
 use hafleet_cluster::Cluster;
 use hafleet_haproxy_config::elb;
-use hafleet_kit::occupy;
-use hafleet_model::spec::{self, Findings, LoadedSpec, SpecFile};
-use hafleet_model::{Digest, Document, DocumentKind, Texts};
+use hafleet_kit::block_in_place;
+use hafleet_model::spec::{self, Diagnostics, LoadedSpec, SpecFile};
+use hafleet_model::{Digest, Document, DocumentKind, Attachments};
 use parking_lot::Mutex;
 
 /// The cache capacity: the newest spec, its predecessor and one proposed spec.
-const REMEMBERED: usize = 3;
+const MAX_CACHED_SPECS: usize = 3;
 
 /// Parsed specs, most recently used first. They are looked up by text, because comparing is faster than hashing.
-type Remembered = VecDeque<Arc<LoadedSpec>>;
+type RecentSpecs = VecDeque<Arc<LoadedSpec>>;
 
 /// Weak references to file contents, by digest.
-type Offered = Vec<(Digest, Weak<str>)>;
+type RegisteredFiles = Vec<(Digest, Weak<str>)>;
 
 /// Access to the fleet's spec, with cached parsing. Clones share the cache.
 #[derive(Clone)]
 pub struct SpecCache {
     cluster: Cluster,
-    read: Arc<Mutex<Remembered>>,
+    recent: Arc<Mutex<RecentSpecs>>,
     /// Held while a stored spec is parsed, so that concurrent readers share the result. Proposed specs never take this
     /// lock.
     parsing: Arc<Mutex<()>>,
     /// Files that were submitted with specs. Each is available as long as a strong reference to it exists.
-    offered: Arc<Mutex<Offered>>,
+    registered_files: Arc<Mutex<RegisteredFiles>>,
 }
 
 impl SpecCache {
     pub(crate) fn new(cluster: Cluster) -> Self {
         Self {
             cluster,
-            read: Arc::default(),
+            recent: Arc::default(),
             parsing: Arc::default(),
-            offered: Arc::default(),
+            registered_files: Arc::default(),
         }
     }
 
@@ -57,16 +57,16 @@ impl SpecCache {
     ///
     /// # Errors
     /// Returns the diagnostics if the spec is invalid.
-    pub fn read(&self, document: &Document) -> Result<Arc<LoadedSpec>, Findings> {
-        occupy(|| {
+    pub fn read(&self, document: &Document) -> Result<Arc<LoadedSpec>, Diagnostics> {
+        block_in_place(|| {
             let _parsing = self.parsing.lock();
-            self.load(document.body(), document.texts())
+            self.load(document.body(), document.attachments())
         })
     }
 
     /// Makes `texts` available to specs that reference them by digest, for as long as the caller keeps them alive.
-    pub fn offer(&self, texts: &Texts) {
-        let mut files = self.offered.lock();
+    pub fn register_files(&self, texts: &Attachments) {
+        let mut files = self.registered_files.lock();
         files.retain(|(_, text)| text.strong_count() > 0);
         for (digest, text) in texts.iter() {
             if !files.iter().any(|(registered, _)| *registered == digest) {
@@ -76,15 +76,15 @@ impl SpecCache {
     }
 
     /// Returns the shared content of the file with `digest`, if this node has it.
-    pub fn content(&self, digest: Digest) -> Option<Arc<str>> {
+    pub fn file_content(&self, digest: Digest) -> Option<Arc<str>> {
         let newest = self.document();
         if let Some(text) = newest
             .as_ref()
-            .and_then(|newest| newest.texts().get(digest))
+            .and_then(|newest| newest.attachments().get(digest))
         {
             return Some(Arc::clone(text));
         }
-        let files = self.offered.lock();
+        let files = self.registered_files.lock();
         let mut matching = files.iter().filter(|(candidate, _)| *candidate == digest);
         let registered = matching.find_map(|(_, text)| text.upgrade());
         registered.or_else(|| {
@@ -99,48 +99,48 @@ impl SpecCache {
     ///
     /// # Errors
     /// Returns the diagnostics if the spec is invalid.
-    pub fn read_text(&self, text: &str) -> Result<Arc<LoadedSpec>, Findings> {
+    pub fn read_text(&self, text: &str) -> Result<Arc<LoadedSpec>, Diagnostics> {
         match self.document().filter(|newest| newest.body() == text) {
             Some(newest) => self.read(&newest),
-            None => occupy(|| self.load(text, &Texts::default())),
+            None => block_in_place(|| self.load(text, &Attachments::default())),
         }
     }
 
     /// Returns the cached spec, or parses it. The cache stays unlocked meanwhile, because a hostile text can take seconds.
-    fn load(&self, text: &str, texts: &Texts) -> Result<Arc<LoadedSpec>, Findings> {
-        let cached = self.read.lock().clone();
+    fn load(&self, text: &str, texts: &Attachments) -> Result<Arc<LoadedSpec>, Diagnostics> {
+        let cached = self.recent.lock().clone();
         let loaded = match cached.iter().find(|entry| entry.text() == text) {
             Some(loaded) => Arc::clone(loaded),
             None => {
                 let loaded = match cached.front() {
-                    Some(last) => spec::load_after(text, last)?,
+                    Some(last) => spec::load_incremental(text, last)?,
                     None => spec::load(text)?,
                 };
-                elb::examine(&loaded)?;
+                elb::check_conflicts(&loaded)?;
                 Arc::new(loaded)
             }
         };
-        let loaded = self.filled(loaded, texts);
-        let mut recent = self.read.lock();
+        let loaded = self.resolve_files(loaded, texts);
+        let mut recent = self.recent.lock();
         recent.retain(|entry| !Arc::ptr_eq(entry, &loaded) && entry.text() != text);
         recent.push_front(Arc::clone(&loaded));
-        recent.truncate(REMEMBERED);
+        recent.truncate(MAX_CACHED_SPECS);
         Ok(loaded)
     }
 
     /// Replaces the file digests in `loaded` with their contents, from `texts` or any other local source.
-    fn filled(&self, loaded: Arc<LoadedSpec>, texts: &Texts) -> Arc<LoadedSpec> {
-        let is_attachment = |file: &SpecFile| file.kept().is_some();
+    fn resolve_files(&self, loaded: Arc<LoadedSpec>, texts: &Attachments) -> Arc<LoadedSpec> {
+        let is_attachment = |file: &SpecFile| file.attachment_digest().is_some();
         if !loaded.spec.files.values().any(is_attachment) {
             return loaded;
         }
         let mut loaded = Arc::unwrap_or_clone(loaded);
         for file in loaded.spec.files.values_mut() {
-            let Some(digest) = file.kept() else {
+            let Some(digest) = file.attachment_digest() else {
                 continue;
             };
             let text = texts.get(digest).cloned();
-            if let Some(text) = text.or_else(|| self.content(digest)) {
+            if let Some(text) = text.or_else(|| self.file_content(digest)) {
                 *file = SpecFile::Text(text);
             }
         }

@@ -8,7 +8,7 @@ use hafleet_cluster::Cluster;
 use hafleet_kit::file;
 use hafleet_model::{BodyError, Document, DocumentKind, Revision};
 
-use super::writer_clock::{Note, WriterClock};
+use super::writer_clock::{ClockCheckpoint, WriterClock};
 use crate::replicated::{Content, Replicated};
 use crate::time::now_ms;
 
@@ -17,7 +17,7 @@ pub trait Expiring: Clone + Default {
     /// See [`Content::KIND`].
     const KIND: DocumentKind;
     /// See [`Content::CONTENTION_MESSAGE`].
-    const CONTENDED: &'static str;
+    const CONTENTION_MESSAGE: &'static str;
 
     /// Parses a document's body.
     fn parse(body: &str) -> Result<Self, BodyError>;
@@ -26,7 +26,7 @@ pub trait Expiring: Clone + Default {
     fn next_expiry(&self) -> Option<i64>;
 
     /// Removes the entries that have expired at `now_ms`.
-    fn holding(self, now_ms: i64) -> Self;
+    fn without_expired(self, now_ms: i64) -> Self;
 }
 
 /// One revision of a document with expiring entries.
@@ -39,27 +39,27 @@ pub struct Timed<T> {
     /// The clock against which the entries expire.
     pub clock: WriterClock,
     /// The checkpoint from the agent's previous run, until a revision is loaded.
-    saved: Option<Note>,
+    checkpoint: Option<ClockCheckpoint>,
 }
 
 impl<T: Expiring> Timed<T> {
     /// Returns the entries that have not expired.
-    pub fn holding(&self) -> T {
-        T::clone(&self.value).holding(self.clock.now_ms())
+    pub fn unexpired(&self) -> T {
+        T::clone(&self.value).without_expired(self.clock.now_ms())
     }
 }
 
 impl<T: Expiring> Content for Timed<T> {
     const KIND: DocumentKind = T::KIND;
-    const CONTENDED: &'static str = T::CONTENDED;
+    const CONTENTION_MESSAGE: &'static str = T::CONTENTION_MESSAGE;
 
     fn load(&mut self, document: &Document, _: &Cluster) {
         let (kind, revision) = (T::KIND.as_str(), document.revision());
-        let clock = WriterClock::of(document, self.saved.as_ref(), now_ms());
+        let clock = WriterClock::for_document(document, self.checkpoint.as_ref(), now_ms());
         match T::parse(document.body()) {
             Ok(value) => {
                 (self.revision, self.value) = (Some(revision), Arc::new(value));
-                (self.clock, self.saved) = (clock, None);
+                (self.clock, self.checkpoint) = (clock, None);
             }
             Err(error) => tracing::error!(%revision, %error, "ignoring an unreadable {kind} document"),
         }
@@ -69,31 +69,31 @@ impl<T: Expiring> Content for Timed<T> {
 impl<T: Expiring> Replicated<Timed<T>> {
     /// Creates the cache with the clock that was saved in `data_dir`.
     pub(crate) fn open(cluster: Cluster, data_dir: &Path) -> Self {
-        let checkpoint = read_note(&clock_file(data_dir, T::KIND));
+        let checkpoint = read_checkpoint(&clock_file(data_dir, T::KIND));
         Self::new(
             cluster,
             Timed {
-                saved: checkpoint,
+                checkpoint,
                 ..Timed::default()
             },
         )
     }
 
     /// Returns the entries of the newest revision that have not expired.
-    pub fn holding(&self) -> T {
-        self.newest().holding()
+    pub fn unexpired(&self) -> T {
+        self.newest().unexpired()
     }
 
     /// Synchronizes the newest revision's clock with the leader's time, to account for the revision's age on arrival.
-    pub fn set_clock(&self, leader_ms: i64) {
-        self.cached().clock.set_by(leader_ms);
+    pub fn sync_clock(&self, leader_ms: i64) {
+        self.cached().clock.sync_with_leader(leader_ms);
     }
 
     /// Saves the clock for the agent's next run, if any entry has an expiry time.
     pub(crate) fn save_clock(&self, data_dir: &Path) -> io::Result<()> {
         let (newest, path) = (self.newest(), clock_file(data_dir, T::KIND));
-        match newest.value.next_expiry().and(newest.clock.note(now_ms())) {
-            Some(checkpoint) => file::write(&path, &checkpoint.bytes(), file::PRIVATE),
+        match newest.value.next_expiry().and(newest.clock.checkpoint(now_ms())) {
+            Some(checkpoint) => file::write(&path, &checkpoint.to_json(), file::PRIVATE),
             None => Ok(()),
         }
     }
@@ -104,8 +104,8 @@ fn clock_file(data_dir: &Path, kind: DocumentKind) -> PathBuf {
 }
 
 /// Reads the previous run's checkpoint. Without one, only the leader's clock determines the document's age.
-fn read_note(path: &Path) -> Option<Note> {
-    let result = std::fs::read(path).and_then(|bytes| Ok(Note::read(&bytes)?));
+fn read_checkpoint(path: &Path) -> Option<ClockCheckpoint> {
+    let result = std::fs::read(path).and_then(|bytes| Ok(ClockCheckpoint::from_json(&bytes)?));
     match result {
         Ok(checkpoint) => checkpoint,
         Err(error) if error.kind() == io::ErrorKind::NotFound => None,

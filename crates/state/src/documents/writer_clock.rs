@@ -10,68 +10,68 @@
 
 use std::time::Duration;
 
-use hafleet_model::{Document, Stamp};
+use hafleet_model::{Document, RevisionId};
 use serde::{Deserialize, Serialize};
 use tokio::time::Instant;
 
 /// The format version of [`ClockCheckpoint`].
-const VERSION: u32 = 1;
+const CHECKPOINT_VERSION: u32 = 1;
 
 /// This node's extrapolation of the clock of a document's writer.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct WriterClock {
     /// The document's revision ID, or `None` before the first revision.
-    stamp: Option<Stamp>,
+    revision_id: Option<RevisionId>,
     /// The clock's Unix time in milliseconds at `base_instant`.
-    shown_ms: i64,
-    at: Instant,
+    base_ms: i64,
+    base_instant: Instant,
     /// The agent's downtime since its last checkpoint, by the local wall clock. `None` if the revision had no
     /// checkpoint.
-    away_ms: Option<i64>,
+    downtime_ms: Option<i64>,
     /// Whether the clock has been synchronized with the leader's.
-    is_set: bool,
+    is_synced: bool,
 }
 
 impl Default for WriterClock {
     fn default() -> Self {
-        Self::showing(0, None)
+        Self::starting_at(0, None)
     }
 }
 
 impl WriterClock {
     /// Creates the clock for `document`, resuming from `checkpoint` if it belongs to the same revision. `now_ms` is the
     /// local wall-clock time.
-    pub(crate) fn of(document: &Document, checkpoint: Option<&Note>, now_ms: i64) -> Self {
-        let id = document.stamp();
+    pub(crate) fn for_document(document: &Document, checkpoint: Option<&ClockCheckpoint>, now_ms: i64) -> Self {
+        let id = document.revision_id();
         match checkpoint.filter(|checkpoint| checkpoint.stamp == id) {
             Some(checkpoint) => Self {
-                away_ms: Some(now_ms.saturating_sub(checkpoint.noted_at_ms)),
-                ..Self::showing(checkpoint.shown_ms, Some(id))
+                downtime_ms: Some(now_ms.saturating_sub(checkpoint.noted_at_ms)),
+                ..Self::starting_at(checkpoint.shown_ms, Some(id))
             },
-            None => Self::showing(document.header().written_at_ms, Some(id)),
+            None => Self::starting_at(document.header().written_at_ms, Some(id)),
         }
     }
 
-    fn showing(base_ms: i64, revision_id: Option<Stamp>) -> Self {
+    fn starting_at(base_ms: i64, revision_id: Option<RevisionId>) -> Self {
         Self {
-            stamp: revision_id,
-            shown_ms: base_ms,
-            at: Instant::now(),
-            away_ms: None,
-            is_set: false,
+            revision_id,
+            base_ms,
+            base_instant: Instant::now(),
+            downtime_ms: None,
+            is_synced: false,
         }
     }
 
     /// Returns the clock's current Unix time in milliseconds.
     pub fn now_ms(&self) -> i64 {
-        let elapsed_ms = i64::try_from(self.at.elapsed().as_millis()).unwrap_or(i64::MAX);
-        self.shown_ms.saturating_add(elapsed_ms)
+        let elapsed_ms = i64::try_from(self.base_instant.elapsed().as_millis()).unwrap_or(i64::MAX);
+        self.base_ms.saturating_add(elapsed_ms)
     }
 
     /// Returns the instant at which the clock reaches `ms`, or `None` on overflow.
-    pub fn moment(&self, ms: i64) -> Option<Instant> {
-        let offset_ms = u64::try_from(ms.saturating_sub(self.shown_ms)).unwrap_or_default();
-        self.at.checked_add(Duration::from_millis(offset_ms))
+    pub fn instant_at(&self, ms: i64) -> Option<Instant> {
+        let offset_ms = u64::try_from(ms.saturating_sub(self.base_ms)).unwrap_or_default();
+        self.base_instant.checked_add(Duration::from_millis(offset_ms))
     }
 
     /// Advances the clock to the leader's time `leader_ms`, to account for time that this node did not measure. Only
@@ -79,21 +79,21 @@ impl WriterClock {
     ///
     /// After a restart, the adjustment is capped at the locally measured downtime, because either wall clock may have
     /// been stepped forward.
-    pub(crate) fn set_by(&mut self, leader_ms: i64) {
-        if self.is_set {
+    pub(crate) fn sync_with_leader(&mut self, leader_ms: i64) {
+        if self.is_synced {
             return;
         }
         let missed_ms = leader_ms.saturating_sub(self.now_ms());
-        let missed_ms = self.away_ms.map_or(missed_ms, |downtime_ms| missed_ms.min(downtime_ms));
-        self.shown_ms = self.shown_ms.saturating_add(missed_ms.max(0));
-        self.is_set = true;
+        let missed_ms = self.downtime_ms.map_or(missed_ms, |downtime_ms| missed_ms.min(downtime_ms));
+        self.base_ms = self.base_ms.saturating_add(missed_ms.max(0));
+        self.is_synced = true;
     }
 
     /// Returns a checkpoint for the agent's next run. `now_ms` is the local wall-clock time.
-    pub fn note(&self, now_ms: i64) -> Option<Note> {
-        Some(Note {
-            version: VERSION,
-            stamp: self.stamp?,
+    pub fn checkpoint(&self, now_ms: i64) -> Option<ClockCheckpoint> {
+        Some(ClockCheckpoint {
+            version: CHECKPOINT_VERSION,
+            stamp: self.revision_id?,
             shown_ms: self.now_ms(),
             noted_at_ms: now_ms,
         })
@@ -103,27 +103,27 @@ impl WriterClock {
 /// A saved reading of a [`WriterClock`]. It preserves elapsed time across any number of restarts, regardless of the
 /// wall clock.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Note {
+pub struct ClockCheckpoint {
     version: u32,
     /// The document's revision ID.
-    stamp: Stamp,
+    stamp: RevisionId,
     /// The reading of the writer's clock, as Unix time in milliseconds.
     shown_ms: i64,
     /// The local wall-clock time of the reading, as Unix time in milliseconds.
     noted_at_ms: i64,
 }
 
-impl Note {
+impl ClockCheckpoint {
     /// Parses a checkpoint. Returns `None` if it has a different format version.
     ///
     /// # Errors
     /// Fails if `bytes` is not a valid checkpoint.
-    pub(crate) fn read(bytes: &[u8]) -> Result<Option<Self>, serde_json::Error> {
+    pub(crate) fn from_json(bytes: &[u8]) -> Result<Option<Self>, serde_json::Error> {
         let checkpoint: Self = serde_json::from_slice(bytes)?;
-        Ok((checkpoint.version == VERSION).then_some(checkpoint))
+        Ok((checkpoint.version == CHECKPOINT_VERSION).then_some(checkpoint))
     }
 
-    pub fn bytes(&self) -> Vec<u8> {
+    pub fn to_json(&self) -> Vec<u8> {
         // Serialization cannot fail, because all fields are numbers or strings.
         serde_json::to_vec(self).unwrap_or_default()
     }

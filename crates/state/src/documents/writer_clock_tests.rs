@@ -6,82 +6,82 @@ use super::*;
 
 const MINUTE: i64 = 60_000;
 /// The time at which the document was written, by the leader's clock.
-const WRITTEN: i64 = 1_800_000_000_000;
+const WRITTEN_AT: i64 = 1_800_000_000_000;
 
 fn document() -> Document {
     let body = r#"{"version":1}"#;
     let header = Header {
         kind: DocumentKind::Overrides,
-        stamp: Stamp {
+        stamp: RevisionId {
             revision: Revision::new(Term(1), 1),
             digest: Digest::of(body.as_bytes()),
         },
         parent: None,
         author: "ada (admin)".into(),
         comment: String::new(),
-        written_at_ms: WRITTEN,
+        written_at_ms: WRITTEN_AT,
         origin: None,
         kept: Vec::new(),
     };
     Document::new(header, body).unwrap()
 }
 
-async fn pass(minutes: i64) {
+async fn advance_minutes(minutes: i64) {
     let minutes = u64::try_from(minutes).unwrap();
     tokio::time::advance(Duration::from_secs(minutes * 60)).await;
 }
 
 #[tokio::test(start_paused = true)]
 async fn clock_ignores_local_skew_and_syncs_only_once() {
-    let two_hours_ahead = WRITTEN + 120 * MINUTE;
-    let mut clock = WriterClock::of(&document(), None, two_hours_ahead);
-    assert_eq!(clock.now_ms(), WRITTEN);
-    pass(10).await;
-    clock.set_by(WRITTEN + 10 * MINUTE);
-    assert_eq!(clock.now_ms(), WRITTEN + 10 * MINUTE);
+    let two_hours_ahead = WRITTEN_AT + 120 * MINUTE;
+    let mut clock = WriterClock::for_document(&document(), None, two_hours_ahead);
+    assert_eq!(clock.now_ms(), WRITTEN_AT);
+    advance_minutes(10).await;
+    clock.sync_with_leader(WRITTEN_AT + 10 * MINUTE);
+    assert_eq!(clock.now_ms(), WRITTEN_AT + 10 * MINUTE);
     // The leader's clock is stepped, or the leader changes.
-    clock.set_by(WRITTEN + 500 * MINUTE);
-    assert_eq!(clock.now_ms(), WRITTEN + 10 * MINUTE);
-    let expiry = clock.moment(WRITTEN + 60 * MINUTE).unwrap();
+    clock.sync_with_leader(WRITTEN_AT + 500 * MINUTE);
+    assert_eq!(clock.now_ms(), WRITTEN_AT + 10 * MINUTE);
+    let expiry = clock.instant_at(WRITTEN_AT + 60 * MINUTE).unwrap();
     assert_eq!(expiry, Instant::now() + Duration::from_secs(50 * 60));
 }
 
 #[tokio::test(start_paused = true)]
 async fn leader_clock_determines_the_age_of_a_late_document() {
-    let mut clock = WriterClock::of(&document(), None, 0);
-    pass(1).await;
-    clock.set_by(WRITTEN + 45 * MINUTE);
-    assert_eq!(clock.now_ms(), WRITTEN + 45 * MINUTE);
+    let mut clock = WriterClock::for_document(&document(), None, 0);
+    advance_minutes(1).await;
+    clock.sync_with_leader(WRITTEN_AT + 45 * MINUTE);
+    assert_eq!(clock.now_ms(), WRITTEN_AT + 45 * MINUTE);
     // A leader whose clock is behind cannot reduce the document's age.
-    let mut clock = WriterClock::of(&document(), None, 0);
-    clock.set_by(WRITTEN - 45 * MINUTE);
-    assert_eq!(clock.now_ms(), WRITTEN);
+    let mut clock = WriterClock::for_document(&document(), None, 0);
+    clock.sync_with_leader(WRITTEN_AT - 45 * MINUTE);
+    assert_eq!(clock.now_ms(), WRITTEN_AT);
 }
 
 #[tokio::test(start_paused = true)]
 async fn elapsed_time_survives_restarts() {
     let document = document();
     let mut local_ms = 77 * MINUTE;
-    let mut clock = WriterClock::of(&document, None, local_ms);
+    let mut clock = WriterClock::for_document(&document, None, local_ms);
     // The wall clock resets at each restart, and there is no leader.
     for restart in 1..=10 {
-        pass(5).await;
-        let checkpoint = clock.note(local_ms + 5 * MINUTE).unwrap();
-        let checkpoint = Note::read(&checkpoint.bytes()).unwrap().unwrap();
+        advance_minutes(5).await;
+        let checkpoint = clock.checkpoint(local_ms + 5 * MINUTE).unwrap();
+        let checkpoint = ClockCheckpoint::from_json(&checkpoint.to_json()).unwrap().unwrap();
         local_ms = 0;
-        clock = WriterClock::of(&document, Some(&checkpoint), local_ms);
-        assert_eq!(clock.now_ms(), WRITTEN + restart * 5 * MINUTE);
+        clock = WriterClock::for_document(&document, Some(&checkpoint), local_ms);
+        assert_eq!(clock.now_ms(), WRITTEN_AT + restart * 5 * MINUTE);
     }
 }
 
 #[tokio::test(start_paused = true)]
 async fn downtime_is_the_minimum_of_local_and_leader_clocks() {
     let document = document();
-    let checkpoint = WriterClock::of(&document, None, 0).note(0).unwrap();
+    let checkpoint = WriterClock::for_document(&document, None, 0).checkpoint(0).unwrap();
     let downtime = |local_ms, leader_ms| {
-        let mut clock = WriterClock::of(&document, Some(&checkpoint), local_ms);
-        clock.set_by(WRITTEN + leader_ms);
-        clock.now_ms() - WRITTEN
+        let mut clock = WriterClock::for_document(&document, Some(&checkpoint), local_ms);
+        clock.sync_with_leader(WRITTEN_AT + leader_ms);
+        clock.now_ms() - WRITTEN_AT
     };
     assert_eq!(downtime(20 * MINUTE, 20 * MINUTE), 20 * MINUTE);
     assert_eq!(downtime(140 * MINUTE, 20 * MINUTE), 20 * MINUTE);
@@ -92,11 +92,11 @@ async fn downtime_is_the_minimum_of_local_and_leader_clocks() {
 #[tokio::test(start_paused = true)]
 async fn checkpoint_of_another_revision_or_version_is_ignored() {
     let document = document();
-    let mut checkpoint = WriterClock::of(&document, None, 0).note(0).unwrap();
+    let mut checkpoint = WriterClock::for_document(&document, None, 0).checkpoint(0).unwrap();
     checkpoint.stamp.revision = Revision::new(Term(1), 2);
     checkpoint.shown_ms = 5;
-    assert_eq!(WriterClock::of(&document, Some(&checkpoint), 0).now_ms(), WRITTEN);
+    assert_eq!(WriterClock::for_document(&document, Some(&checkpoint), 0).now_ms(), WRITTEN_AT);
     checkpoint.version = 2;
-    assert_eq!(Note::read(&checkpoint.bytes()).unwrap(), None);
-    assert!(Note::read(b"{}").is_err());
+    assert_eq!(ClockCheckpoint::from_json(&checkpoint.to_json()).unwrap(), None);
+    assert!(ClockCheckpoint::from_json(b"{}").is_err());
 }

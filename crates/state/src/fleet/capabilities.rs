@@ -1,9 +1,9 @@
 //! The check that all agents of a mixed-version fleet support a feature before the leader uses it.
 
 use hafleet_api::Failure;
-use hafleet_kit::occupy;
+use hafleet_kit::block_in_place;
 use hafleet_model::report::Capability;
-use hafleet_model::spec::{self, Finding, MAX_SPEC_VALUES, needs_unlimited_aliases};
+use hafleet_model::spec::{self, Diagnostic, MAX_SPEC_VALUES, needs_unlimited_aliases};
 
 use super::Fleet;
 
@@ -32,18 +32,18 @@ impl Fleet {
         // The newest capability comes first, so that the error names all nodes that need an upgrade.
         for &(capability, _) in Capability::SPEC_FIELDS.iter().rev() {
             if let Err(outdated) = self.require(capability) {
-                let raw_spec = occupy(|| spec::read(text, MAX_SPEC_VALUES));
+                let raw_spec = block_in_place(|| spec::parse_yaml(text, MAX_SPEC_VALUES));
                 if capability.is_required_by(&raw_spec.map_err(Failure::InvalidSpec)?) {
                     return Err(outdated);
                 }
             }
         }
         let nodes = self.nodes_without(Capability::UnlimitedAliases).join(", ");
-        if !nodes.is_empty() && occupy(|| needs_unlimited_aliases(text)) {
+        if !nodes.is_empty() && block_in_place(|| needs_unlimited_aliases(text)) {
             let message = format!(
                 "agents before 0.4.0 reject a spec with 100 or more YAML aliases and more than 10 per anchor: upgrade {nodes} first"
             );
-            return Err(Failure::InvalidSpec(Finding::new("", message).into()));
+            return Err(Failure::InvalidSpec(Diagnostic::new("", message).into()));
         }
         Ok(())
     }

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use futures_util::future::join_all;
 use hafleet_api::Failure;
-use hafleet_api::relay::{Place, Route};
+use hafleet_api::relay::{CallDestination, NodeLocator};
 use hafleet_cluster::{LinkState, Member, Role, View};
 use hafleet_model::NodeId;
 
@@ -14,9 +14,9 @@ use crate::peers;
 use crate::write_result::describe_role;
 
 /// How long the direct link to a live node must be down before calls are relayed through other nodes.
-const CUT_FOR: Duration = Duration::from_secs(3);
+const RELAY_AFTER: Duration = Duration::from_secs(3);
 /// The maximum number of relay nodes to try when the direct link is down.
-const MAX_WAYS: usize = 3;
+const MAX_RELAYS: usize = 3;
 
 impl Fleet {
     /// Returns the current members and leadership.
@@ -25,7 +25,7 @@ impl Fleet {
     }
 
     /// Fails unless this node is the leader.
-    pub fn expect_leader(&self) -> Result<(), Failure> {
+    pub fn require_leader(&self) -> Result<(), Failure> {
         match &self.view().leadership.role {
             Role::Leader(_) => Ok(()),
             role => Err(Failure::NoLeader {
@@ -35,12 +35,12 @@ impl Fleet {
     }
 
     /// Returns whether `node` is a member.
-    pub fn is_known(&self, node: &NodeId) -> bool {
+    pub fn is_member(&self, node: &NodeId) -> bool {
         self.view().member(node).is_some()
     }
 
     /// Returns the IDs of all other live nodes.
-    pub fn others(&self) -> Vec<NodeId> {
+    pub fn live_peers(&self) -> Vec<NodeId> {
         let view = self.view();
         view.live_peers()
             .map(|member| member.report.id.clone())
@@ -49,13 +49,13 @@ impl Fleet {
 
     /// Runs `query` concurrently for all live peers and appends their items to `results`. Returns the errors of the
     /// peers that failed.
-    pub async fn ask_others<T, A: Future<Output = Result<Vec<T>, String>>>(
+    pub async fn query_peers<T, A: Future<Output = Result<Vec<T>, String>>>(
         &self,
         query: impl Fn(NodeId) -> A,
         results: &mut Vec<T>,
     ) -> Vec<String> {
         let mut errors = Vec::new();
-        for response in join_all(self.others().into_iter().map(query)).await {
+        for response in join_all(self.live_peers().into_iter().map(query)).await {
             match response {
                 Ok(items) => results.extend(items),
                 Err(error) => errors.push(error),
@@ -65,46 +65,46 @@ impl Fleet {
     }
 
     /// Returns the IDs of the live peers that run HAProxy, which excludes witnesses.
-    pub fn others_with_haproxy(&self) -> Vec<NodeId> {
+    pub fn live_peers_with_haproxy(&self) -> Vec<NodeId> {
         let view = self.view();
         let peers = view.live_peers();
         let peers = peers.filter(|member| !member.report.is_witness);
         peers.map(|member| member.report.id.clone()).collect()
     }
 
-    fn place(&self, node: &NodeId) -> Result<Place, Failure> {
+    fn destination(&self, node: &NodeId) -> Result<CallDestination, Failure> {
         if *node == self.node {
-            return Ok(Place::Here);
+            return Ok(CallDestination::Local);
         }
         let view = self.view();
         // A node that has just crashed also looks partitioned for a moment, so wait before relaying.
-        let is_cut_off = |member: &Member| member.cut_off_for().is_some_and(|downtime| downtime > CUT_FOR);
+        let is_cut_off = |member: &Member| member.unreachable_for().is_some_and(|downtime| downtime > RELAY_AFTER);
         if view.member(node).is_some_and(is_cut_off) {
             let peers = view.live_peers().filter(|member| !is_cut_off(member));
             let peers = peers.filter(|member| member.link == Some(LinkState::Connected));
             let relays = peers.filter_map(|member| self.cluster.channel(&member.report.id).ok());
-            return Ok(Place::Around(node.clone(), relays.take(MAX_WAYS).collect()));
+            return Ok(CallDestination::Indirect(node.clone(), relays.take(MAX_RELAYS).collect()));
         }
         let channel = peers::channel(&self.cluster, node)?;
-        Ok(Place::There(node.clone(), channel))
+        Ok(CallDestination::Direct(node.clone(), channel))
     }
 }
 
-impl Route for Fleet {
-    fn leader(&self) -> Result<Place, Failure> {
+impl NodeLocator for Fleet {
+    fn leader(&self) -> Result<CallDestination, Failure> {
         let leadership = self.view().leadership.clone();
         match &leadership.leader {
-            Some(leader) => self.place(leader),
+            Some(leader) => self.destination(leader),
             None => Err(Failure::NoLeader {
                 reason: describe_role(&leadership.role),
             }),
         }
     }
 
-    fn way_to(&self, node: &NodeId) -> Result<Place, Failure> {
-        if !self.is_known(node) {
+    fn locate(&self, node: &NodeId) -> Result<CallDestination, Failure> {
+        if !self.is_member(node) {
             return Err(Failure::UnknownNode(node.clone()));
         }
-        self.place(node)
+        self.destination(node)
     }
 }

@@ -13,7 +13,7 @@ use hafleet_model::rollout::Rollout;
 use hafleet_model::{Document, DocumentKind, FleetName, Header, NodeId, Revision, with_causes};
 
 use crate::documents::blocks::BlocksCache;
-use crate::documents::endpoints::{EndpointsCache, Newest};
+use crate::documents::endpoints::{EndpointsCache, LatestEndpoints};
 use crate::documents::overrides::OverridesCache;
 use crate::documents::secrets::SecretStore;
 use crate::documents::spec::SpecCache;
@@ -52,7 +52,7 @@ impl Fleet {
             name,
             node,
             specs: SpecCache::new(cluster.clone()),
-            endpoints: EndpointsCache::new(cluster.clone(), Newest::default()),
+            endpoints: EndpointsCache::new(cluster.clone(), LatestEndpoints::default()),
             overrides: OverridesCache::open(cluster.clone(), data_dir),
             secrets: SecretStore::new(cluster.clone(), vault),
             blocks: BlocksCache::open(cluster.clone(), data_dir),
@@ -64,18 +64,18 @@ impl Fleet {
     /// spec.
     pub fn rollout(&self) -> Option<(Arc<Rollout>, String)> {
         let spec = self.specs.document()?;
-        let overrides = self.overrides.holding();
-        let digest = spec.stamp().digest;
-        let rollout = overrides.rollout_beside(digest)?;
-        let text = rollout.change_of(digest)?.apply(spec.body())?;
+        let overrides = self.overrides.unexpired();
+        let digest = spec.revision_id().digest;
+        let rollout = overrides.rollout_for(digest)?;
+        let text = rollout.patch_for(digest)?.apply(spec.body())?;
         Some((Arc::clone(rollout), text))
     }
 
     /// Returns the rollout whose candidate was promoted to the current spec, while that spec is still being monitored.
-    pub fn promoted(&self) -> Option<Rollout> {
-        let spec_id = self.specs.document()?.stamp();
-        let rollout = self.overrides.holding().rollout;
-        let mut rollout = Rollout::clone(&*rollout.filter(|rollout| rollout.has_become(spec_id))?);
+    pub fn promoted_rollout(&self) -> Option<Rollout> {
+        let spec_id = self.specs.document()?.revision_id();
+        let rollout = self.overrides.unexpired().rollout;
+        let mut rollout = Rollout::clone(&*rollout.filter(|rollout| rollout.is_promoted_to(spec_id))?);
         if let Some(plan) = &mut rollout.plan {
             plan.promoted = Some(spec_id.revision);
         }
@@ -98,13 +98,13 @@ impl Fleet {
         let id = conflicts
             .find(|id| id.revision == revision)
             .ok_or_else(unknown)?;
-        let document = self.cluster.stamped(kind, id);
+        let document = self.cluster.revision_by_id(kind, id);
         let document = document.map_err(|error| store_failure(&error))?;
         document.map(Arc::new).ok_or_else(unknown)
     }
 
     /// Returns the revisions of `kind` that lost a conflict and have not been dismissed, newest first.
-    pub fn conflicts_of(&self, kind: DocumentKind) -> Vec<Header> {
+    pub fn open_conflicts(&self, kind: DocumentKind) -> Vec<Header> {
         let overrides = self.overrides.newest().value;
         let conflicts = self.cluster.conflicts(kind);
         let conflicts = conflicts.iter().rev().map(|conflict| &conflict.header);
@@ -113,7 +113,7 @@ impl Fleet {
     }
 
     /// Returns the dismissed conflicts of `kind` and who dismissed them, newest first.
-    pub fn dismissed_of(&self, kind: DocumentKind) -> Vec<(Header, Provenance)> {
+    pub fn dismissed_conflicts(&self, kind: DocumentKind) -> Vec<(Header, Provenance)> {
         let overrides = self.overrides.newest().value;
         let conflicts = self.cluster.conflicts(kind);
         let conflicts = conflicts.iter().rev().map(|conflict| &conflict.header);

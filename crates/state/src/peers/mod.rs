@@ -7,12 +7,12 @@ use std::collections::HashMap;
 use std::time::Duration;
 
 use hafleet_api::v1::admin_client::AdminClient;
-use hafleet_api::{Failure, failure, v1, vouching};
+use hafleet_api::{Failure, failure, v1, delegation};
 use hafleet_cluster::Cluster;
 use hafleet_identity::ConnectError;
 use hafleet_model::NodeId;
-use hafleet_model::spec::Finding;
-use hafleet_query::{Part, Wanted};
+use hafleet_model::spec::Diagnostic;
+use hafleet_query::{Part, PartRequest};
 use tonic::transport::Channel;
 use tonic::{Request, Response, Status};
 
@@ -21,12 +21,12 @@ const PUBLISH_TIMEOUT: Duration = Duration::from_secs(5);
 /// The timeout for exchanging rate limit counters with the leader.
 const COUNTS_TIMEOUT: Duration = Duration::from_secs(2);
 /// The timeout for a request that a peer handles locally.
-const QUESTION_TIMEOUT: Duration = Duration::from_secs(15);
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(15);
 
 /// A failed call to a peer, classified by whether it can be retried.
-pub enum Unanswered {
+pub enum PeerCallError {
     /// The call had no effect or is safe to repeat, so it can be retried on any node.
-    NotSent(String),
+    Retryable(String),
     /// The peer rejected the call or may have executed it.
     Final(Failure),
 }
@@ -47,33 +47,33 @@ pub(crate) fn channel(cluster: &Cluster, node: &NodeId) -> Result<Channel, Failu
 
 /// The reason why a node did not return its part of a fleet-wide query.
 #[derive(Debug)]
-pub struct NoPart {
-    pub words: String,
+pub struct PartError {
+    pub message: String,
     /// Whether the node's agent reported the error itself, as opposed to being unreachable.
-    pub is_answer: bool,
+    pub is_reported: bool,
 }
 
-impl NoPart {
+impl PartError {
     /// Returns an error that the node reported itself.
-    pub fn answered(message: String) -> Self {
+    pub fn reported(message: String) -> Self {
         Self {
-            words: message,
-            is_answer: true,
+            message,
+            is_reported: true,
         }
     }
 
     /// Returns an error for a node that did not respond.
-    pub fn silent(message: String) -> Self {
+    pub fn no_response(message: String) -> Self {
         Self {
-            words: message,
-            is_answer: false,
+            message,
+            is_reported: false,
         }
     }
 }
 
 impl Peer {
     /// Returns a client for the agent on `node`.
-    pub fn to(cluster: &Cluster, node: &NodeId) -> Result<Self, Failure> {
+    pub fn new(cluster: &Cluster, node: &NodeId) -> Result<Self, Failure> {
         let channel = channel(cluster, node)?;
         let admin = hafleet_api::client(channel.clone());
         Ok(Self {
@@ -97,9 +97,9 @@ impl Peer {
             files: files.clone(),
         };
         let call = async {
-            let mut peer = Self::to(cluster, &node).map_err(|failure| failure.to_string())?;
-            let response = peer.admin.plan_spec(question(message));
-            let response = response.await.map_err(|status| words(&status))?.into_inner();
+            let mut peer = Self::new(cluster, &node).map_err(|failure| failure.to_string())?;
+            let response = peer.admin.plan_spec(default_request(message));
+            let response = response.await.map_err(|status| status_message(&status))?.into_inner();
             let plan = response.nodes.into_iter().next();
             plan.ok_or_else(|| "the node returned no plan".to_owned())
         };
@@ -119,23 +119,23 @@ impl Peer {
         spec: &str,
         files: HashMap<String, String>,
         skip_tests: bool,
-    ) -> Result<Vec<Finding>, Unanswered> {
+    ) -> Result<Vec<Diagnostic>, PeerCallError> {
         let message = v1::CheckSpecRequest {
             spec: spec.to_owned(),
             files,
             without_tests: skip_tests,
             this_node_only: true,
         };
-        let request = within(message, QUESTION_TIMEOUT);
+        let request = request_with_timeout(message, REQUEST_TIMEOUT);
         match self.admin.check_spec(request).await {
             Ok(response) => {
                 let warnings = response.into_inner().warnings.into_iter();
                 Ok(warnings.map(Into::into).collect())
             }
-            Err(status) if was_lost(&status) || ConnectError::within(&status).is_some() => {
-                Err(Unanswered::NotSent(words(&status)))
+            Err(status) if is_transport_failure(&status) || ConnectError::find_in(&status).is_some() => {
+                Err(PeerCallError::Retryable(status_message(&status)))
             }
-            Err(status) => Err(Unanswered::Final(Failure::Answered(Box::new(status)))),
+            Err(status) => Err(PeerCallError::Final(Failure::Remote(Box::new(status)))),
         }
     }
 
@@ -143,15 +143,15 @@ impl Peer {
     pub async fn publish(
         mut self,
         report: v1::publish_found_request::Said,
-    ) -> Result<(), Unanswered> {
+    ) -> Result<(), PeerCallError> {
         let message = v1::PublishFoundRequest { said: Some(report) };
         let response = self
             .admin
-            .publish_found(within(message, PUBLISH_TIMEOUT))
+            .publish_found(request_with_timeout(message, PUBLISH_TIMEOUT))
             .await;
         response
             .map(|_| ())
-            .map_err(|status| Unanswered::NotSent(words(&status)))
+            .map_err(|status| PeerCallError::Retryable(status_message(&status)))
     }
 
     /// Sends this node's rate limit counters to `leader`, and returns the totals of all other nodes.
@@ -160,10 +160,10 @@ impl Peer {
         leader: &NodeId,
         limits: Vec<v1::CountedClients>,
     ) -> Result<Vec<v1::CountedClients>, String> {
-        let request = within(v1::ShareCountsRequest { limits }, COUNTS_TIMEOUT);
-        let mut peer = Self::named(cluster, leader)?;
+        let request = request_with_timeout(v1::ShareCountsRequest { limits }, COUNTS_TIMEOUT);
+        let mut peer = Self::for_node(cluster, leader)?;
         let response = peer.admin.share_counts(request).await;
-        Ok(peer.said(response)?.limits)
+        Ok(peer.unpack(response)?.limits)
     }
 
     /// Fetches the trace parts that `node` recorded for `revision`.
@@ -176,9 +176,9 @@ impl Peer {
             revision: revision.to_owned(),
             this_node_only: true,
         };
-        let mut peer = Self::named(cluster, &node)?;
-        let response = peer.admin.get_trace(question(message)).await;
-        peer.said(response).map(|trace| trace.parts)
+        let mut peer = Self::for_node(cluster, &node)?;
+        let response = peer.admin.get_trace(default_request(message)).await;
+        peer.unpack(response).map(|trace| trace.parts)
     }
 
     /// Fetches the newest `limit` records from the audit log of `node`.
@@ -191,9 +191,9 @@ impl Peer {
             limit,
             this_node_only: true,
         };
-        let mut peer = Self::named(cluster, &node)?;
-        let response = peer.admin.list_audit(question(message)).await;
-        peer.said(response).map(|log| log.records)
+        let mut peer = Self::for_node(cluster, &node)?;
+        let response = peer.admin.list_audit(default_request(message)).await;
+        peer.unpack(response).map(|log| log.records)
     }
 
     /// Fetches the blocklist status of `node`, which responds once its HAProxy has applied the blocks of `revision`.
@@ -206,60 +206,60 @@ impl Peer {
             this_node_only: true,
             revision: revision.to_owned(),
         };
-        let mut peer = Self::to(cluster, node).map_err(|failure| failure.to_string())?;
+        let mut peer = Self::new(cluster, node).map_err(|failure| failure.to_string())?;
         let response = peer
             .admin
-            .list_blocks(within(message, PUBLISH_TIMEOUT))
+            .list_blocks(request_with_timeout(message, PUBLISH_TIMEOUT))
             .await;
         let response = response.map_err(|status| match status.code() {
             tonic::Code::Unimplemented => {
                 "the agent is too old to enforce the blocklist; upgrade it".to_owned()
             }
-            _ => words(&status),
+            _ => status_message(&status),
         });
         response.map(Response::into_inner)
     }
 
     /// Like [`Self::new`], but returns the error as a message prefixed with the node ID.
-    fn named(cluster: &Cluster, node: &NodeId) -> Result<Self, String> {
-        Self::to(cluster, node).map_err(|failure| format!("{node}: {failure}"))
+    fn for_node(cluster: &Cluster, node: &NodeId) -> Result<Self, String> {
+        Self::new(cluster, node).map_err(|failure| format!("{node}: {failure}"))
     }
 
     /// Extracts the response message, or formats the error with the node ID as a prefix.
-    fn said<T>(&self, response: Result<Response<T>, Status>) -> Result<T, String> {
+    fn unpack<T>(&self, response: Result<Response<T>, Status>) -> Result<T, String> {
         let response = response.map(Response::into_inner);
-        response.map_err(|status| format!("{}: {}", self.node, words(&status)))
+        response.map_err(|status| format!("{}: {}", self.node, status_message(&status)))
     }
 
     /// Fetches the peer's part of a fleet-wide query.
-    pub async fn part(self, part_request: &Wanted, timeout: Duration) -> Result<Part, NoPart> {
-        let request = within(v1::GetPartRequest::from(part_request.clone()), timeout);
+    pub async fn part(self, part_request: &PartRequest, timeout: Duration) -> Result<Part, PartError> {
+        let request = request_with_timeout(v1::GetPartRequest::from(part_request.clone()), timeout);
         let mut query = hafleet_api::query::client(self.channel);
         let response = query.get_part(request).await;
-        let response = response.map_err(|status| NoPart {
-            words: words(&status),
-            is_answer: !was_lost(&status) && ConnectError::within(&status).is_none(),
+        let response = response.map_err(|status| PartError {
+            message: status_message(&status),
+            is_reported: !is_transport_failure(&status) && ConnectError::find_in(&status).is_none(),
         })?;
         let part = response.into_inner().try_into();
-        part.map_err(|error: hafleet_query::BadAnswer| NoPart::answered(error.to_string()))
+        part.map_err(|error: hafleet_query::InvalidResponseError| PartError::reported(error.to_string()))
     }
 }
 
 /// Builds a request with a timeout, on behalf of the current caller.
-fn within<T>(message: T, timeout: Duration) -> Request<T> {
+fn request_with_timeout<T>(message: T, timeout: Duration) -> Request<T> {
     let mut request = Request::new(message);
     request.set_timeout(timeout);
-    vouching::vouch(&mut request);
+    delegation::attach_caller(&mut request);
     request
 }
 
 /// Builds a request with the default timeout, on behalf of the current caller.
-fn question<T>(message: T) -> Request<T> {
-    within(message, QUESTION_TIMEOUT)
+fn default_request<T>(message: T) -> Request<T> {
+    request_with_timeout(message, REQUEST_TIMEOUT)
 }
 
 /// Returns whether the connection failed or the call timed out, which leaves its outcome unknown.
-fn was_lost(status: &Status) -> bool {
+fn is_transport_failure(status: &Status) -> bool {
     use tonic::Code;
     let has_details = !status.details().is_empty();
     matches!(
@@ -268,10 +268,10 @@ fn was_lost(status: &Status) -> bool {
     ) && !has_details
 }
 
-fn words(status: &Status) -> String {
-    let diagnostics = failure::findings(status);
+fn status_message(status: &Status) -> String {
+    let diagnostics = failure::diagnostics(status);
     if diagnostics.is_empty() {
-        let cause = ConnectError::within(status).map(ToString::to_string);
+        let cause = ConnectError::find_in(status).map(ToString::to_string);
         return cause.unwrap_or_else(|| status.message().to_owned());
     }
     diagnostics

@@ -2,22 +2,22 @@
 
 use hafleet_api::{Failure, v1};
 use hafleet_cluster::Cluster;
-use hafleet_identity::Issuer;
+use hafleet_identity::IntermediateCa;
 use hafleet_model::NodeId;
 use tonic::Code;
 
-use super::{Peer, question, words};
+use super::{Peer, default_request, status_message};
 
 impl Peer {
     /// Fetches the peer's revocation lists for the CA `authority`. The result is empty if the peer has none.
     pub async fn revocations(mut self, authority: &str) -> Result<Vec<Vec<u8>>, String> {
         let authority = authority.to_owned();
         let message = v1::GetRevocationsRequest { authority };
-        let response = self.admin.get_revocations(question(message)).await;
+        let response = self.admin.get_revocations(default_request(message)).await;
         match response.map(tonic::Response::into_inner) {
             Ok(response) => Ok([vec![response.list], response.others].concat()),
             Err(status) if status.code() == Code::NotFound => Ok(Vec::new()),
-            Err(status) => Err(words(&status)),
+            Err(status) => Err(status_message(&status)),
         }
     }
 
@@ -26,14 +26,14 @@ impl Peer {
         cluster: &Cluster,
         node: &NodeId,
     ) -> Result<Vec<v1::Admission>, String> {
-        let mut peer = Self::named(cluster, node)?;
+        let mut peer = Self::for_node(cluster, node)?;
         // Only nodes may call this method, so the request is not sent on behalf of the current user.
         let request = v1::FetchAdmissionsRequest {};
         match peer.admin.fetch_admissions(request).await {
             Err(status) if status.code() == Code::Unimplemented => Err(format!(
                 "{node}: agents before 0.4.0 do not record the certificates that they issue"
             )),
-            response => peer.said(response).map(|list| list.admissions),
+            response => peer.unpack(response).map(|list| list.admissions),
         }
     }
 
@@ -42,10 +42,10 @@ impl Peer {
         mut self,
         request: v1::CreateJoinTokenRequest,
     ) -> Result<v1::CreateJoinTokenResponse, Failure> {
-        let response = self.admin.create_join_token(question(request)).await;
+        let response = self.admin.create_join_token(default_request(request)).await;
         response
             .map(tonic::Response::into_inner)
-            .map_err(|status| Failure::Answered(Box::new(status)))
+            .map_err(|status| Failure::Remote(Box::new(status)))
     }
 
     /// Lists the peer's join tokens.
@@ -53,8 +53,8 @@ impl Peer {
         let message = v1::ListJoinTokensRequest {
             this_node_only: true,
         };
-        let response = self.admin.list_join_tokens(question(message)).await;
-        self.said(response).map(|list| list.tokens)
+        let response = self.admin.list_join_tokens(default_request(message)).await;
+        self.unpack(response).map(|list| list.tokens)
     }
 
     /// Removes a join token from the peer. Returns whether the token existed.
@@ -63,32 +63,32 @@ impl Peer {
             id: id.to_owned(),
             this_node_only: true,
         };
-        match self.admin.remove_join_token(question(message)).await {
+        match self.admin.remove_join_token(default_request(message)).await {
             Ok(_) => Ok(true),
             Err(status) if status.code() == Code::NotFound => Ok(false),
-            Err(status) => Err(Failure::Answered(Box::new(status))),
+            Err(status) => Err(Failure::Remote(Box::new(status))),
         }
     }
 
     /// Stores the fleet's intermediate CA through the peer, which must be the leader.
-    pub async fn put_issuer(mut self, intermediate_ca: &Issuer) -> Result<(), String> {
+    pub async fn put_issuer(mut self, intermediate_ca: &IntermediateCa) -> Result<(), String> {
         let intermediate_ca = intermediate_ca.to_pem();
         let request = v1::PutIssuerRequest {
             certificate_pem: intermediate_ca.certificate_pem,
             key_pem: intermediate_ca.key_pem,
             ..v1::PutIssuerRequest::default()
         };
-        let response = self.admin.put_issuer(question(request)).await;
-        response.map(drop).map_err(|status| words(&status))
+        let response = self.admin.put_issuer(default_request(request)).await;
+        response.map(drop).map_err(|status| status_message(&status))
     }
 
     /// Sends a certificate signing request for this node's new key to the peer, and returns the certificate in PEM
     /// format.
     pub async fn renew(mut self, request: Vec<u8>) -> Result<String, String> {
         let message = v1::RenewCertificateRequest { request };
-        let response = self.admin.renew_certificate(question(message)).await;
+        let response = self.admin.renew_certificate(default_request(message)).await;
         response
             .map(|response| response.into_inner().certificate_pem)
-            .map_err(|status| words(&status))
+            .map_err(|status| status_message(&status))
     }
 }

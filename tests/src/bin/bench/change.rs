@@ -13,26 +13,26 @@ use std::time::{Duration, Instant};
 use hafleet_api::v1::{self, spec_edit::Action};
 use hafleet_haproxy::RuntimeSocket;
 use hafleet_haproxy::runtime::Command;
-use hafleet_identity::{Credentials, Expected, IdentityFiles, connect};
+use hafleet_identity::{Credentials, ExpectedPeer, IdentityFiles, connect};
 use hafleet_tests::Fleet;
-use hafleet_tests::load::{Load, Plan};
-use hafleet_tests::request::Kept;
+use hafleet_tests::load::{Load, LoadPlan};
+use hafleet_tests::request::KeepAliveConnection;
 use tokio::runtime::Runtime;
 use tokio::time::sleep_until;
 
-use crate::figure::{Figure, percentile_ms, progress};
-use crate::reloads::{count, pass};
+use crate::measurement::{Measurement, percentile_ms, progress};
+use crate::reloads::{to_f64, sleep_for};
 
 /// Requests per second while measuring client latency.
 const RATE: u32 = 1_500;
-const WATCHED: Duration = Duration::from_secs(20);
-const CALLERS: u32 = 20;
+const LOAD_DURATION: Duration = Duration::from_secs(20);
+const CONCURRENT_CALLERS: u32 = 20;
 /// Exceeds the agents' minimum reload interval of 2 s plus up to 20% jitter.
-const BETWEEN_RELOADS: Duration = Duration::from_secs(3);
-const LIMIT: Duration = Duration::from_secs(60);
+const RELOAD_INTERVAL: Duration = Duration::from_secs(3);
+const CHANGE_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Runs the parts whose names contain `part`. `scale` maps a full round count to the count for this run.
-pub(crate) fn measure(scale: impl Fn(u32) -> u32, part: &str) -> Vec<Figure> {
+pub(crate) fn measure(scale: impl Fn(u32) -> u32, part: &str) -> Vec<Measurement> {
     let sizes = [
         (1, 1_000, 12.0),
         (3, 1_000, 18.0),
@@ -47,23 +47,23 @@ pub(crate) fn measure(scale: impl Fn(u32) -> u32, part: &str) -> Vec<Figure> {
         }
         eprintln!("small changes: {name}");
         let fleet = Fleet::builder().nodes(nodes).start();
-        fleet.apply_everywhere(1, &spec(&fleet, servers, 0));
-        results.push(one_by_one(&fleet, &name, scale(100), limit));
+        fleet.apply_and_wait(1, &spec(&fleet, servers, 0));
+        results.push(add_server_latency(&fleet, &name, scale(100), limit));
         if let (1, Some(program)) = (nodes, env::var_os("BASELINE")) {
-            results.push(baseline(program.into(), &name, servers, scale(100)));
+            results.push(baseline_latency(program.into(), &name, servers, scale(100)));
         }
         match (nodes, servers) {
             (1, 1_000) => {
-                results.push(noticed(&fleet, &name, 20));
-                results.push(in_a_row(&fleet, scale(1_000)));
-                results.push(at_once(&fleet, scale(50)));
-                results.push(with_a_reload(&fleet, servers, scale(20)));
+                results.push(added_latency(&fleet, &name, 20));
+                results.push(sequential_throughput(&fleet, scale(1_000)));
+                results.push(concurrent_throughput(&fleet, scale(50)));
+                results.push(add_backend_latency(&fleet, servers, scale(20)));
             }
             (1, _) => {
-                let memory = count(fleet.node(1).agent_process().resident_bytes()) / 1e6;
+                let memory = to_f64(fleet.node(1).agent_process().resident_bytes()) / 1e6;
                 let label = format!("agent memory afterwards, {servers} servers");
-                results.push(Figure::under(&label, memory, "MB", 60.0));
-                results.push(noticed(&fleet, &name, 1));
+                results.push(Measurement::below(&label, memory, "MB", 60.0));
+                results.push(added_latency(&fleet, &name, 1));
             }
             _ => {}
         }
@@ -107,12 +107,12 @@ pub(crate) fn spec(fleet: &Fleet, servers: usize, services: u32) -> String {
 }
 
 /// An API client with a persistent connection to node 1.
-pub(crate) struct Caller {
+pub(crate) struct ApiClient {
     runtime: Runtime,
     admin: v1::admin_client::AdminClient<tonic::transport::Channel>,
 }
 
-impl Caller {
+impl ApiClient {
     pub(crate) fn new(fleet: &Fleet) -> Self {
         // The worker thread runs in the clients' namespace and keeps the connection alive between calls.
         let runtime = fleet.outside().run(|| {
@@ -120,14 +120,14 @@ impl Caller {
             let builder = builder.worker_threads(1).enable_all();
             builder.build().expect("the runtime starts")
         });
-        let client = fleet.client_of(1);
+        let client = fleet.client_for(1);
         let identity = client.identity.expect("the fleet's client has an identity");
         let credentials = Credentials::load(&IdentityFiles::from_directory(&identity));
         let credentials = credentials.expect("the client certificate is readable");
         let endpoint = fleet.node(1).endpoint();
         // A socket stays in the namespace in which it was created.
         let connection = fleet.outside().run(|| {
-            runtime.block_on(async { connect(&credentials, &endpoint, Expected::AnyNode).await })
+            runtime.block_on(async { connect(&credentials, &endpoint, ExpectedPeer::AnyNode).await })
         });
         let channel = connection.expect("node 1 accepts the connection").channel;
         Self {
@@ -137,7 +137,7 @@ impl Caller {
     }
 
     /// Adds a server to the large backend.
-    fn add(&mut self, server: &str) {
+    fn add_server(&mut self, server: &str) {
         let edit = v1::SpecEdit {
             action: Action::Add.into(),
             backend: "big".to_owned(),
@@ -169,22 +169,22 @@ pub(crate) fn runtime() -> Runtime {
 }
 
 /// Measures the time from the call that adds a server until every node's HAProxy has the server.
-pub(crate) fn one_by_one(fleet: &Fleet, name: &str, rounds: u32, limit: f64) -> Figure {
-    let mut api = Caller::new(fleet);
-    let run_dirs = fleet.numbers().into_iter();
+pub(crate) fn add_server_latency(fleet: &Fleet, name: &str, rounds: u32, limit: f64) -> Measurement {
+    let mut api = ApiClient::new(fleet);
+    let run_dirs = fleet.node_numbers().into_iter();
     let run_dirs: Vec<_> = run_dirs
         .map(|number| fleet.node(number).settings().home.join("run"))
         .collect();
     let (mut response_times, mut apply_times) = (Vec::new(), Vec::new());
     for round in 1..=rounds {
         let server = format!("one{round}");
-        let (response_time, apply_time) = timed(&run_dirs, &server, || api.add(&server));
+        let (response_time, apply_time) = time_change(&run_dirs, &server, || api.add_server(&server));
         response_times.push(response_time);
         apply_times.push(apply_time);
         progress("add a server", round, rounds, "applied");
     }
     let label = format!("{name}: add a server, until all HAProxies have it, p50");
-    Figure::under(&label, percentile_ms(&apply_times, 50), "ms", limit).beside(format!(
+    Measurement::below(&label, percentile_ms(&apply_times, 50), "ms", limit).with_note(format!(
         "p99 {:.0} ms; API response after {:.0} ms",
         percentile_ms(&apply_times, 99),
         percentile_ms(&response_times, 50)
@@ -195,35 +195,35 @@ pub(crate) fn one_by_one(fleet: &Fleet, name: &str, rounds: u32, limit: f64) -> 
 /// the server.
 ///
 /// Polling starts only after `change` returns, because each query makes HAProxy search all its servers.
-fn timed(run_dirs: &[PathBuf], server: &str, change: impl FnOnce()) -> (Duration, Duration) {
-    let sockets: Vec<_> = run_dirs.iter().map(|run_dir| newest(run_dir)).collect();
+fn time_change(run_dirs: &[PathBuf], server: &str, change: impl FnOnce()) -> (Duration, Duration) {
+    let sockets: Vec<_> = run_dirs.iter().map(|run_dir| newest_socket(run_dir)).collect();
     let (full_name, runtime) = (format!("big/{server}"), runtime());
     let started = Instant::now();
     change();
     let response_time = started.elapsed();
-    (response_time, runtime.block_on(listed(sockets, &full_name, started)))
+    (response_time, runtime.block_on(wait_for_server(sockets, &full_name, started)))
 }
 
 /// Measures the same as [`add_server_latency`] with another version's binary, by applying whole specs.
-fn baseline(binary: PathBuf, name: &str, servers: usize, rounds: u32) -> Figure {
+fn baseline_latency(binary: PathBuf, name: &str, servers: usize, rounds: u32) -> Measurement {
     let fleet = Fleet::builder().nodes(1);
-    let fleet = fleet.settings(move |settings| settings.program.clone_from(&binary));
+    let fleet = fleet.settings(move |settings| settings.binary.clone_from(&binary));
     let fleet = fleet.start();
-    fleet.apply_everywhere(1, &spec(&fleet, servers, 0));
-    let mut api = Caller::new(&fleet);
+    fleet.apply_and_wait(1, &spec(&fleet, servers, 0));
+    let mut api = ApiClient::new(&fleet);
     let run_dirs = [fleet.node(1).settings().home.join("run")];
     let mut times = Vec::new();
     for added in 1..=usize::try_from(rounds).expect("the round count fits in usize") {
         let text = spec(&fleet, servers + added, 0);
         let server = format!("s{}", servers + added - 1);
-        times.push(timed(&run_dirs, &server, || api.apply(text)).1);
+        times.push(time_change(&run_dirs, &server, || api.apply(text)).1);
     }
     let label = format!("{name}: add a server with BASELINE, p50");
-    Figure::plain(&label, percentile_ms(&times, 50), "ms")
+    Measurement::without_limit(&label, percentile_ms(&times, 50), "ms")
 }
 
 /// Returns the runtime socket of the newest HAProxy process in an agent's runtime directory.
-pub(crate) fn newest(run_dir: &Path) -> PathBuf {
+pub(crate) fn newest_socket(run_dir: &Path) -> PathBuf {
     let entries = std::fs::read_dir(run_dir).expect("the agent's runtime directory exists");
     let sockets = entries.flatten().filter_map(|entry| {
         let name = entry.file_name().into_string().ok()?;
@@ -234,13 +234,13 @@ pub(crate) fn newest(run_dir: &Path) -> PathBuf {
 }
 
 /// Polls until the HAProxies at `sockets` all have `server`, and returns the time since `started`.
-async fn listed(sockets: Vec<PathBuf>, server: &str, started: Instant) -> Duration {
+async fn wait_for_server(sockets: Vec<PathBuf>, server: &str, started: Instant) -> Duration {
     let command = Command::new(&["get", "weight", server]).expect("the command is valid");
     for socket in sockets {
         let socket = RuntimeSocket::new(socket);
-        while !matches!(socket.ask(&command).await, Ok(answer) if answer.contains("initial")) {
-            assert!(started.elapsed() < LIMIT, "timed out waiting for {server}");
-            pause();
+        while !matches!(socket.query(&command).await, Ok(answer) if answer.contains("initial")) {
+            assert!(started.elapsed() < CHANGE_TIMEOUT, "timed out waiting for {server}");
+            sleep_briefly();
         }
     }
     started.elapsed()
@@ -251,86 +251,86 @@ async fn listed(sockets: Vec<PathBuf>, server: &str, started: Instant) -> Durati
     clippy::disallowed_methods,
     reason = "tokio's timers have millisecond resolution"
 )]
-pub(crate) fn pause() {
+pub(crate) fn sleep_briefly() {
     std::thread::sleep(Duration::from_micros(300));
 }
 
 /// Measures the changes per second of one sequential caller.
-fn in_a_row(fleet: &Fleet, rounds: u32) -> Figure {
-    let mut api = Caller::new(fleet);
+fn sequential_throughput(fleet: &Fleet, rounds: u32) -> Measurement {
+    let mut api = ApiClient::new(fleet);
     let started = Instant::now();
     for round in 1..=rounds {
-        api.add(&format!("row{round}"));
+        api.add_server(&format!("row{round}"));
     }
     let rate = f64::from(rounds) / started.elapsed().as_secs_f64();
-    Figure::over("change throughput, one sequential caller", rate, "per second", 100.0)
+    Measurement::at_least("change throughput, one sequential caller", rate, "per second", 100.0)
 }
 
 /// Measures the changes per second of concurrent callers.
-fn at_once(fleet: &Fleet, rounds: u32) -> Figure {
+fn concurrent_throughput(fleet: &Fleet, rounds: u32) -> Measurement {
     let started = Instant::now();
     std::thread::scope(|scope| {
-        for number in 0..CALLERS {
+        for number in 0..CONCURRENT_CALLERS {
             scope.spawn(move || {
-                let mut api = Caller::new(fleet);
+                let mut api = ApiClient::new(fleet);
                 for round in 1..=rounds {
-                    api.add(&format!("at{number}x{round}"));
+                    api.add_server(&format!("at{number}x{round}"));
                 }
             });
         }
     });
-    let rate = f64::from(rounds * CALLERS) / started.elapsed().as_secs_f64();
-    let name = format!("change throughput, {CALLERS} concurrent callers");
-    Figure::over(&name, rate, "per second", 400.0)
+    let rate = f64::from(rounds * CONCURRENT_CALLERS) / started.elapsed().as_secs_f64();
+    let name = format!("change throughput, {CONCURRENT_CALLERS} concurrent callers");
+    Measurement::at_least(&name, rate, "per second", 400.0)
 }
 
 /// Measures the time from applying a new backend and route until its first response, under load.
-fn with_a_reload(fleet: &Fleet, servers: usize, rounds: u32) -> Figure {
-    let mut api = Caller::new(fleet);
-    let load = start(fleet, 200);
+fn add_backend_latency(fleet: &Fleet, servers: usize, rounds: u32) -> Measurement {
+    let mut api = ApiClient::new(fleet);
+    let load = start_load(fleet, 200);
     let mut times = Vec::new();
     for round in 1..=rounds {
         let (text, path) = (spec(fleet, servers, round), format!("/new{round}/"));
         let started = Instant::now();
         api.apply(text);
         let probe = || {
-            let mut connection = Kept::open(fleet.outside(), fleet.node(1).traffic()).ok()?;
-            let response = connection.ask(&path).ok()?;
+            let mut connection = KeepAliveConnection::open(fleet.outside(), fleet.node(1).traffic_address()).ok()?;
+            let response = connection.get(&path).ok()?;
             response.header("x-from").is_none().then_some(())
         };
         while probe().is_none() {
-            assert!(started.elapsed() < LIMIT, "timed out waiting for a response at {path}");
-            pass(Duration::from_millis(1));
+            assert!(started.elapsed() < CHANGE_TIMEOUT, "timed out waiting for a response at {path}");
+            sleep_for(Duration::from_millis(1));
         }
         times.push(started.elapsed());
         progress("add a backend", round, rounds, "served");
-        pass(BETWEEN_RELOADS);
+        sleep_for(RELOAD_INTERVAL);
     }
     let outcome = load.stop();
     let name = "add a backend and route, until the first response, p50";
-    let result = Figure::under(name, percentile_ms(&times, 50), "ms", 200.0);
+    let result = Measurement::below(name, percentile_ms(&times, 50), "ms", 200.0);
     let note = format!("{} of {} requests lost", outcome.failed(), outcome.sent);
-    Figure {
+    Measurement {
         ok: result.ok && outcome.failed() == 0,
-        ..result.beside(note)
+        ..result.with_note(note)
     }
 }
 
 /// Measures the request latency that `changes` changes per second add.
-fn noticed(fleet: &Fleet, name: &str, changes: u32) -> Figure {
+fn added_latency(fleet: &Fleet, name: &str, changes: u32) -> Measurement {
     let tail_latency = |changes: Option<u32>| {
-        let load = start(fleet, RATE);
-        let mut api = Caller::new(fleet);
+        let load = start_load(fleet, RATE);
+        let mut api = ApiClient::new(fleet);
         let started = tokio::time::Instant::now();
         let timer = runtime();
         for number in 1.. {
             let next = Duration::from_secs(1) / changes.unwrap_or(1) * number;
-            if next > WATCHED {
+            if next > LOAD_DURATION {
                 break;
             }
             timer.block_on(async { sleep_until(started + next).await });
             if changes.is_some() {
-                api.add(&format!("felt{number}"));
+                api.add_server(&format!("felt{number}"));
             }
         }
         load.stop().percentile(99.9).as_secs_f64() * 1e3
@@ -338,12 +338,12 @@ fn noticed(fleet: &Fleet, name: &str, changes: u32) -> Figure {
     let (quiet, busy) = (tail_latency(None), tail_latency(Some(changes)));
     let label = format!("{name}: added request latency at {changes} changes/s, p99.9");
     let note = format!("{busy:.1} ms with changes, {quiet:.1} ms without, at {RATE} requests/s");
-    Figure::under(&label, (busy - quiet).max(0.0), "ms", 2.0).beside(note)
+    Measurement::below(&label, (busy - quiet).max(0.0), "ms", 2.0).with_note(note)
 }
 
-pub(crate) fn start(fleet: &Fleet, rate: u32) -> Load {
-    let plan = Plan {
-        targets: vec![fleet.node(1).traffic()],
+pub(crate) fn start_load(fleet: &Fleet, rate: u32) -> Load {
+    let plan = LoadPlan {
+        targets: vec![fleet.node(1).traffic_address()],
         rate,
     };
     Load::start(fleet.outside(), plan)

@@ -5,20 +5,20 @@ use std::process::Command;
 use std::time::Duration;
 
 use hafleet_tests::Fleet;
-use hafleet_tests::machine::{python, repository};
+use hafleet_tests::host::{python, repository_root};
 use serde_json::Value;
 
-use crate::figure::Figure;
+use crate::measurement::Measurement;
 use crate::neighbours;
 use crate::questions::spec;
-use crate::reloads::{count, pass};
+use crate::reloads::{to_f64, sleep_for};
 
 const SERVERS: usize = 200;
-const PAGES: usize = 10;
-const HELD: Duration = Duration::from_secs(30);
+const OPEN_PAGES: usize = 10;
+const OPEN_DURATION: Duration = Duration::from_secs(30);
 
 /// Runs the group. `scale` maps a full round count to the count for this run.
-pub(crate) fn measure(scale: impl Fn(u32) -> u32) -> Vec<Figure> {
+pub(crate) fn measure(scale: impl Fn(u32) -> u32) -> Vec<Measurement> {
     let nodes = u8::try_from(scale(50)).unwrap_or(50).max(3);
     let name = |label: &str| format!("{label}, {nodes} nodes with {SERVERS} servers each");
     let load_name = name("page load, p50");
@@ -27,25 +27,25 @@ pub(crate) fn measure(scale: impl Fn(u32) -> u32) -> Vec<Figure> {
         .is_none()
         .then(|| "run `make test-tools` to install the browser driver".to_owned());
     if let Some(remedy) = python_remedy.or_else(|| neighbours::remedy_for(nodes)) {
-        return vec![Figure::missing(&load_name, "ms", &remedy)];
+        return vec![Measurement::missing(&load_name, "ms", &remedy)];
     }
     let fleet = Fleet::builder().nodes(nodes).settings(|settings| {
         let part = "[http]\nlisten = \"127.0.0.1:7443\"\ndashboard = true\n";
-        settings.parts.push(part.to_owned());
+        settings.extra_sections.push(part.to_owned());
     });
     let fleet = fleet.start();
     let servers = fleet.start_servers([8101]);
-    fleet.apply_everywhere(1, &spec(servers.first().expect("a server"), SERVERS));
+    fleet.apply_and_wait(1, &spec(servers.first().expect("a server"), SERVERS));
     let login_url = || {
         let login = ["dashboard", "login", "--output", "json"];
-        let login: Value = fleet.client_of(1).run(&login).expect_code(0).json();
+        let login: Value = fleet.client_for(1).run(&login).expect_code(0).json();
         login["url"].as_str().expect("a login URL").to_owned()
     };
     let run = |mode: &str, number: u64, urls: Vec<String>| -> Value {
         let mut command = Command::new(python.as_ref().expect("Python was found above"));
         command
             .arg("-B")
-            .arg(repository().join("tests/python/bench_dashboard.py"));
+            .arg(repository_root().join("tests/python/bench_dashboard.py"));
         command.arg(mode).arg(number.to_string()).args(urls);
         let namespace = fleet.node(1).namespace();
         let output = namespace.run(|| command.output().expect("python runs"));
@@ -57,38 +57,38 @@ pub(crate) fn measure(scale: impl Fn(u32) -> u32) -> Vec<Figure> {
     let metrics = run("time", scale(20).into(), vec![login_url()]);
     let metric = |name: &str| metrics[name].as_f64().unwrap_or(f64::INFINITY);
 
-    eprintln!("measuring for {HELD:?} each with and without {PAGES} open pages");
+    eprintln!("measuring for {OPEN_DURATION:?} each with and without {OPEN_PAGES} open pages");
     let agent = fleet.node(1).agent_process();
     let cpu_percent = |work: &dyn Fn()| {
-        let before = agent.processor_time();
+        let before = agent.cpu_time();
         work();
-        let used = agent.processor_time().saturating_sub(before);
-        used.as_secs_f64() / HELD.as_secs_f64() * 100.0
+        let used = agent.cpu_time().saturating_sub(before);
+        used.as_secs_f64() / OPEN_DURATION.as_secs_f64() * 100.0
     };
-    let (idle_cpu, memory) = (cpu_percent(&|| pass(HELD)), agent.resident_bytes());
-    let urls: Vec<_> = (0..PAGES).map(|_| login_url()).collect();
-    let open_cpu = cpu_percent(&|| drop(run("hold", HELD.as_secs(), urls.clone())));
+    let (idle_cpu, memory) = (cpu_percent(&|| sleep_for(OPEN_DURATION)), agent.resident_bytes());
+    let urls: Vec<_> = (0..OPEN_PAGES).map(|_| login_url()).collect();
+    let open_cpu = cpu_percent(&|| drop(run("hold", OPEN_DURATION.as_secs(), urls.clone())));
     let added_memory = agent.resident_bytes().saturating_sub(memory);
-    let pages = format!("{PAGES} open pages");
+    let pages = format!("{OPEN_PAGES} open pages");
     vec![
-        Figure::under(&load_name, metric("shown"), "ms", 300.0),
-        Figure::under(&name("refresh, p50"), metric("updated"), "ms", 100.0),
-        Figure::under(
+        Measurement::below(&load_name, metric("shown"), "ms", 300.0),
+        Measurement::below(&name("refresh, p50"), metric("updated"), "ms", 100.0),
+        Measurement::below(
             "page size, including assets",
             metric("bytes") / 1e3,
             "kB",
             150.0,
         ),
-        Figure::under(
+        Measurement::below(
             &name(&format!("agent CPU with {pages}")),
             open_cpu - idle_cpu,
             "% of a core",
             3.0,
         )
-        .beside(format!("{open_cpu:.1} with the pages, {idle_cpu:.1} without")),
-        Figure::under(
+        .with_note(format!("{open_cpu:.1} with the pages, {idle_cpu:.1} without")),
+        Measurement::below(
             &name(&format!("agent memory with {pages}")),
-            count(added_memory) / 1e6,
+            to_f64(added_memory) / 1e6,
             "MB",
             10.0,
         ),

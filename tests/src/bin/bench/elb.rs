@@ -3,42 +3,42 @@
 use std::fmt::Write as _;
 use std::process::Command;
 
-use hafleet_tests::machine::{python, repository};
+use hafleet_tests::host::{python, repository_root};
 use hafleet_tests::{Fleet, elb};
 use serde_json::Value;
 
-use crate::figure::Figure;
+use crate::measurement::Measurement;
 
 const BALANCERS: u32 = 1_000;
 
 /// Runs the group. `scale` maps a full round count to the count for this run.
-pub(crate) fn measure(scale: impl Fn(u32) -> u32) -> Vec<Figure> {
+pub(crate) fn measure(scale: impl Fn(u32) -> u32) -> Vec<Measurement> {
     let Some(python) = python() else {
         eprintln!("skipping the ELB benchmarks; run `make test-tools` to install boto3");
         return Vec::new();
     };
-    let fleet = Fleet::builder().nodes(1).settings(elb::listen).start();
+    let fleet = Fleet::builder().nodes(1).settings(elb::enable_listener).start();
     let _server = fleet.start_servers([8101]);
     eprintln!("{BALANCERS} load balancers with 3 instances each");
-    fleet.apply_everywhere(1, &spec());
-    let key = elb::key(&fleet, "bench", "admin");
+    fleet.apply_and_wait(1, &spec());
+    let key = elb::create_key(&fleet, "bench", "admin");
     let mut client = Command::new(python);
     client
         .arg("-B")
-        .arg(repository().join("tests/python/bench_elb.py"))
+        .arg(repository_root().join("tests/python/bench_elb.py"))
         .env("INSTANCE", fleet.outside_address().to_string())
         .env("NODE", fleet.node(1).address().to_string())
         .env("ROUNDS", scale(50).to_string());
-    let metrics: Value = elb::call(&fleet, 1, &key, client).expect_code(0).json();
+    let metrics: Value = elb::run_client(&fleet, 1, &key, client).expect_code(0).json();
     let metric = |name: &str| metrics[name].as_f64().unwrap_or(f64::INFINITY);
     vec![
-        Figure::under(
+        Measurement::below(
             "list a page of 400 of 1,000 load balancers, p50",
             metric("page"),
             "ms",
             50.0,
         ),
-        Figure::under(
+        Measurement::below(
             "register an instance with one of 1,000 load balancers, until its first response, p50",
             metric("register"),
             "ms",

@@ -6,19 +6,19 @@ use std::process::Command;
 use std::time::{Duration, Instant};
 
 use hafleet_model::Spec;
-use hafleet_tests::machine::hafleet;
-use hafleet_tests::scratch::Scratch;
+use hafleet_tests::host::hafleet_binary;
+use hafleet_tests::scratch::ScratchDir;
 use serde_json::{Map, Value, json};
 
-use crate::figure::{Figure, progress};
+use crate::measurement::{Measurement, progress};
 
 /// The shorter of the two lengths. Ten times as many items of any list stay below the limit on a spec's values.
 const ITEMS: usize = 3_000;
 const RUNS: usize = 5;
 
 /// Measures the lists whose paths contain `part`.
-pub(crate) fn measure(part: &str) -> Vec<Figure> {
-    let (schema, scratch) = (Schema::of_spec(), Scratch::new());
+pub(crate) fn measure(part: &str) -> Vec<Measurement> {
+    let (schema, scratch) = (Schema::of_spec(), ScratchDir::new());
     let startup = time_to_reject(&scratch, json!({"version": 1}));
     let mut lists = schema.lists();
     lists.retain(|path| path.contains(part));
@@ -30,14 +30,14 @@ pub(crate) fn measure(part: &str) -> Vec<Figure> {
         });
         progress("lists", done, total, path);
         let name = format!("rejecting ten times the items: {path}");
-        Figure::under(&name, long / short, "times", 15.0)
-            .beside(format!("{short:.1} ms, {long:.1} ms"))
+        Measurement::below(&name, long / short, "times", 15.0)
+            .with_note(format!("{short:.1} ms, {long:.1} ms"))
     });
     results.collect()
 }
 
 /// Returns the fastest of several runs of `hafleet spec check`.
-fn time_to_reject(scratch: &Scratch, mut spec: Value) -> Duration {
+fn time_to_reject(scratch: &ScratchDir, mut spec: Value) -> Duration {
     // This is the last kind of error that is checked for, so valid items pass through all the validation.
     let backend = json!({"name": "rejected", "cookie": {"name": "PHPSESSID"}});
     match spec["backends"].as_array_mut() {
@@ -48,7 +48,7 @@ fn time_to_reject(scratch: &Scratch, mut spec: Value) -> Duration {
     let file = scratch.file("spec.json", &text);
     let run = |_| {
         let start = Instant::now();
-        let mut command = Command::new(hafleet());
+        let mut command = Command::new(hafleet_binary());
         command.env_clear().args(["spec", "check"]).arg(&file);
         let output = command.output().expect("hafleet starts");
         let elapsed = start.elapsed();

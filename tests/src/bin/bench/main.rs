@@ -19,7 +19,7 @@ mod dashboard;
 mod discovery;
 mod dns;
 mod elb;
-mod figure;
+mod measurement;
 mod leader;
 mod limits;
 mod metrics;
@@ -28,9 +28,9 @@ mod node;
 mod questions;
 mod reach;
 mod reloads;
-mod rest;
+mod idle;
 mod rollout;
-mod served;
+mod apply_latency;
 mod versions;
 
 use std::path::PathBuf;
@@ -39,7 +39,7 @@ use std::time::Instant;
 
 use clap::{Parser, ValueEnum};
 
-use figure::Figure;
+use measurement::Measurement;
 
 /// Runs hafleet's benchmarks on this machine.
 #[derive(Debug, Parser)]
@@ -121,13 +121,13 @@ impl Group {
         Self::Limits,
     ];
 
-    fn measure(self, arguments: &Arguments) -> Vec<Figure> {
+    fn measure(self, arguments: &Arguments) -> Vec<Measurement> {
         let rounds = |full: u32| (full / arguments.divide).max(1);
         match self {
             Self::Fleet => [
-                served::measure(rounds(100)),
+                apply_latency::measure(rounds(100)),
                 reloads::measure(rounds(100)),
-                rest::measure(),
+                idle::measure(),
             ]
             .concat(),
             Self::Node => node::measure(rounds(arguments.reloads), &arguments.part),
@@ -156,11 +156,11 @@ impl Group {
 }
 
 fn main() -> ExitCode {
-    if std::env::args().nth(1).as_deref() == Some(node::HELPER) {
+    if std::env::args().nth(1).as_deref() == Some(node::HELPER_ARGUMENT) {
         return node::run_helper();
     }
     let arguments = Arguments::parse();
-    if !hafleet_tests::can_make_namespaces() {
+    if !hafleet_tests::can_create_namespaces() {
         return ExitCode::from(2);
     }
     let started = Instant::now();
@@ -171,7 +171,7 @@ fn main() -> ExitCode {
         .into_iter()
         .flat_map(|group| group.measure(&arguments))
         .collect();
-    print!("\n{}", figure::table(&results));
+    print!("\n{}", measurement::format_table(&results));
     let text = serde_json::to_string_pretty(&results).expect("the results are serializable");
     if let Err(error) = std::fs::write(&arguments.out, text + "\n") {
         eprintln!("{}: {error}", arguments.out.display());

@@ -10,28 +10,28 @@ use std::time::{Duration, Instant};
 
 use hafleet_tests::{Fleet, statsd};
 
-use crate::figure::{Figure, percentile_ms};
-use crate::reloads::{count, pass};
+use crate::measurement::{Measurement, percentile_ms};
+use crate::reloads::{to_f64, sleep_for};
 
 const SERVERS: u16 = 1_000;
 /// The port of HAProxy's built-in Prometheus exporter.
-const EXPORTER: u16 = 8404;
-const SCRAPED: Duration = Duration::from_secs(15);
+const EXPORTER_PORT: u16 = 8404;
+const SCRAPE_INTERVAL: Duration = Duration::from_secs(15);
 /// The number of reloads in the StatsD benchmark.
 const RELOADS: u32 = 50;
 
 /// Runs the group. `scale` maps a full round count to the count for this run.
-pub(crate) fn measure(scale: impl Fn(u32) -> u32) -> Vec<Figure> {
-    let mut results = scrapes(scale(100));
-    results.push(memory(scale(8)));
-    results.push(pushed(scale(RELOADS)));
+pub(crate) fn measure(scale: impl Fn(u32) -> u32) -> Vec<Measurement> {
+    let mut results = scrape_cost(scale(100));
+    results.push(memory_overhead(scale(8)));
+    results.push(statsd_accuracy(scale(RELOADS)));
     results
 }
 
 /// Starts a single-node fleet with Prometheus and StatsD export enabled.
-fn watched() -> Fleet {
+fn monitored_fleet() -> Fleet {
     let builder = Fleet::builder().nodes(1).settings(|settings| {
-        settings.parts =
+        settings.extra_sections =
             vec!["[http]\n\n[statsd]\nreceivers = [\"127.0.0.1\"]\ninterval = \"1s\"\n".to_owned()];
     });
     builder.start()
@@ -41,7 +41,7 @@ fn watched() -> Fleet {
 fn spec() -> String {
     let mut text = format!(
         "version: 1\nfrontends:\n  - {{ name: web, binds: [{{ address: node, port: 8080 }}], default_backend: app }}\n\
-         \x20 - name: exporter\n    binds: [{{ address: 127.0.0.1, port: {EXPORTER} }}]\n\
+         \x20 - name: exporter\n    binds: [{{ address: 127.0.0.1, port: {EXPORTER_PORT} }}]\n\
          \x20   raw: [\"http-request use-service prometheus-exporter if {{ path /metrics }}\"]\n\
          backends:\n  - name: app\n    servers:\n"
     );
@@ -70,41 +70,41 @@ fn scrape(fleet: &Fleet, port: u16) -> (Duration, usize) {
     })
 }
 
-fn scrapes(rounds: u32) -> Vec<Figure> {
-    let fleet = watched();
-    fleet.apply_everywhere(1, &spec());
+fn scrape_cost(rounds: u32) -> Vec<Measurement> {
+    let fleet = monitored_fleet();
+    fleet.apply_and_wait(1, &spec());
     eprintln!("{rounds} scrapes of {SERVERS} servers, alternating with HAProxy's exporter");
     let agent = fleet.node(1).agent_process();
     let (mut agent_times, mut exporter_times, mut cpu_time) = (Vec::new(), Vec::new(), Duration::ZERO);
     let mut sizes = (0, 0);
     for _ in 0..rounds {
-        let (elapsed, size) = scrape(&fleet, EXPORTER);
+        let (elapsed, size) = scrape(&fleet, EXPORTER_PORT);
         exporter_times.push(elapsed);
         sizes.1 = size;
-        let before = agent.processor_time();
+        let before = agent.cpu_time();
         let (elapsed, size) = scrape(&fleet, 7443);
         agent_times.push(elapsed);
         sizes.0 = size;
-        cpu_time += agent.processor_time().saturating_sub(before);
+        cpu_time += agent.cpu_time().saturating_sub(before);
     }
     let mean =
         |times: &[Duration]| times.iter().sum::<Duration>().as_secs_f64() / f64::from(rounds) * 1e3;
     let (agent_ms, exporter_ms) = (mean(&agent_times), mean(&exporter_times));
     vec![
-        Figure::under(
+        Measurement::below(
             "scrape time relative to HAProxy's exporter",
             agent_ms / exporter_ms,
             "x",
             1.3,
         )
-        .beside(format!(
+        .with_note(format!(
             "{agent_ms:.1} ms for {} KB, {exporter_ms:.1} ms for {} KB; p99 {:.1} and {:.1} ms",
             sizes.0 / 1_000,
             sizes.1 / 1_000,
             percentile_ms(&agent_times, 99),
             percentile_ms(&exporter_times, 99)
         )),
-        Figure::under(
+        Measurement::below(
             "agent CPU time per scrape",
             cpu_time.as_secs_f64() / f64::from(rounds) * 1e3,
             "ms",
@@ -114,19 +114,19 @@ fn scrapes(rounds: u32) -> Vec<Figure> {
 }
 
 /// Measures the memory overhead of metrics export against `BASELINE`, or against this version with export disabled.
-fn memory(scrapes: u32) -> Figure {
+fn memory_overhead(scrapes: u32) -> Measurement {
     let resident_mb = |fleet: &Fleet, is_monitored: bool| {
-        fleet.apply_everywhere(1, &spec());
+        fleet.apply_and_wait(1, &spec());
         for _ in 0..scrapes {
-            pass(SCRAPED);
+            sleep_for(SCRAPE_INTERVAL);
             if is_monitored {
                 scrape(fleet, 7443);
             }
         }
-        count(fleet.node(1).agent_process().resident_bytes()) / 1e6
+        to_f64(fleet.node(1).agent_process().resident_bytes()) / 1e6
     };
     eprintln!("agent memory over {scrapes} scrapes, and without metrics export");
-    let with_export = resident_mb(&watched(), true);
+    let with_export = resident_mb(&monitored_fleet(), true);
     let baseline = env::var_os("BASELINE").map(PathBuf::from);
     let baseline_name = if baseline.is_some() {
         "BASELINE"
@@ -135,24 +135,24 @@ fn memory(scrapes: u32) -> Figure {
     };
     let unmonitored = Fleet::builder().nodes(1).settings(move |settings| {
         if let Some(program) = &baseline {
-            settings.program.clone_from(program);
+            settings.binary.clone_from(program);
         }
     });
     let without_export = resident_mb(&unmonitored.start(), false);
-    Figure::under(
+    Measurement::below(
         "memory overhead of metrics export",
         with_export - without_export,
         "MB",
         10.0,
     )
-    .beside(format!("{with_export:.1} MB, against {without_export:.1} MB for {baseline_name}"))
+    .with_note(format!("{with_export:.1} MB, against {without_export:.1} MB for {baseline_name}"))
 }
 
-fn pushed(reloads: u32) -> Figure {
+fn statsd_accuracy(reloads: u32) -> Measurement {
     eprintln!("StatsD counters during {reloads} reloads under load");
-    let counts = statsd::over_reloads(&watched(), reloads, 500);
-    let miscounted = counts.told.abs_diff(counts.answered);
+    let counts = statsd::count_across_reloads(&monitored_fleet(), reloads, 500);
+    let miscounted = counts.reported.abs_diff(counts.received);
     let name = format!("responses miscounted by StatsD during {reloads} reloads");
-    let note = format!("{} reported by StatsD, {} received by clients", counts.told, counts.answered);
-    Figure::exactly(&name, count(miscounted), "", 0.0).beside(note)
+    let note = format!("{} reported by StatsD, {} received by clients", counts.reported, counts.received);
+    Measurement::exactly(&name, to_f64(miscounted), "", 0.0).with_note(note)
 }

@@ -6,21 +6,21 @@
 
 #![allow(clippy::expect_used, reason = "a command-line tool for developers")]
 
-mod by_init;
-mod make;
+mod init_fleet;
+mod demo_fleet;
 
 use std::fs;
 use std::process::Command;
 
 use clap::Parser;
-use hafleet_tests::machine::{hafleet, repository};
-use hafleet_tests::released::answers::{Answer, Exchange};
-use hafleet_tests::released::fleet::{ARCHIVE, MADE_BY_INIT, OldFleet};
+use hafleet_tests::host::{hafleet_binary, repository_root};
+use hafleet_tests::released::responses::{RecordedCommand, RecordedExchange};
+use hafleet_tests::released::fleet::{FLEET_ARCHIVE, INIT_ARCHIVE, RestoredFleet};
 use hafleet_tests::released::{Release, command_line, protocol, schema};
 use jiff::Timestamp;
 
 /// Commands that show stored data. Later releases must return the same values.
-const STORED: [&[&str]; 5] = [
+const SAME_VALUE_COMMANDS: [&[&str]; 5] = [
     &["spec", "history"],
     &["spec", "get", "1.1"],
     &["spec", "get", "1.2"],
@@ -29,7 +29,7 @@ const STORED: [&[&str]; 5] = [
 ];
 
 /// Commands for which later releases must return the same fields and types.
-const ANSWERED: [&[&str]; 18] = [
+const SAME_SHAPE_COMMANDS: [&[&str]; 18] = [
     &["status"],
     &["nodes"],
     &["node", "show", "lb1"],
@@ -63,7 +63,7 @@ const ANSWERED: [&[&str]; 18] = [
 ];
 
 /// Commands that show what the extended fleet stores. Later releases return the same values.
-const EXTENDED_STORED: [&[&str]; 5] = [
+const EXTENDED_SAME_VALUE_COMMANDS: [&[&str]; 5] = [
     &["spec", "history"],
     &["spec", "get"],
     &["file", "list"],
@@ -72,10 +72,10 @@ const EXTENDED_STORED: [&[&str]; 5] = [
 ];
 
 /// Commands whose output has timers or counters. Later releases return the same fields and types.
-const EXTENDED_ANSWERED: [&[&str]; 2] = [&["blocks"], &["rollout"]];
+const EXTENDED_SAME_SHAPE_COMMANDS: [&[&str]; 2] = [&["blocks"], &["rollout"]];
 
 /// An HAProxy configuration like those that lb-agent clients send.
-const CONFIGURATION: &str = "defaults\n    mode http\n    timeout connect 5s\n    timeout client 30s\n    timeout server 30s\n\
+const LB_AGENT_CONFIG: &str = "defaults\n    mode http\n    timeout connect 5s\n    timeout client 30s\n    timeout server 30s\n\
     frontend web\n    bind 127.0.0.11:8080\n    default_backend site\n\
     backend site\n    server site1 127.0.0.21:9000\n";
 
@@ -90,49 +90,49 @@ fn main() {
     let Arguments { name } = Arguments::parse();
     let release = Release::named(&name);
     fs::create_dir_all(release.path("agent-files")).expect("the release directory is created");
-    let files = repository().join("tests/agent-files");
+    let files = repository_root().join("tests/agent-files");
     for file in fs::read_dir(files).expect("tests/agent-files is readable").flatten() {
         let copy = release.path("agent-files").join(file.file_name());
         fs::copy(file.path(), copy).expect("the agent configuration is copied");
     }
-    release.keep_lines("protocol.txt", &protocol::offered());
-    let schema = Command::new(hafleet()).args(["spec", "schema"]).output();
+    release.write_lines("protocol.txt", &protocol::protocol_lines());
+    let schema = Command::new(hafleet_binary()).args(["spec", "schema"]).output();
     let schema = schema.expect("hafleet starts").stdout;
     let schema = serde_json::from_slice(&schema).expect("the schema is JSON");
-    release.keep_lines("spec.txt", &schema::offered(&schema));
-    release.keep_lines("command-line.txt", &command_line::offered(&hafleet()));
-    if !release.path(ARCHIVE).is_file() {
-        make::fleet(&release.path(ARCHIVE));
+    release.write_lines("spec.txt", &schema::schema_lines(&schema));
+    release.write_lines("command-line.txt", &command_line::accepted_command_lines(&hafleet_binary()));
+    if !release.path(FLEET_ARCHIVE).is_file() {
+        demo_fleet::record_basic(&release.path(FLEET_ARCHIVE));
     }
-    if !release.path(MADE_BY_INIT).is_file() {
-        by_init::keep(&release.path(MADE_BY_INIT));
+    if !release.path(INIT_ARCHIVE).is_file() {
+        init_fleet::record(&release.path(INIT_ARCHIVE));
     }
-    keep_answers(&release);
-    keep_extended(&release.extended());
+    record_responses(&release);
+    record_extended(&release.extended());
     let size = Command::new("du").arg("-sh").arg(release.path("")).status();
     assert!(size.is_ok_and(|status| status.success()));
 }
 
-fn run_all(fleet: &OldFleet, commands: &[&[&str]]) -> Vec<Answer> {
+fn run_all(fleet: &RestoredFleet, commands: &[&[&str]]) -> Vec<RecordedCommand> {
     let run =
-        |arguments: &&[&str]| fleet.ask(&arguments.iter().map(ToString::to_string).collect::<Vec<_>>());
+        |arguments: &&[&str]| fleet.record_command(&arguments.iter().map(ToString::to_string).collect::<Vec<_>>());
     commands.iter().map(run).collect()
 }
 
-fn keep_extended(release: &Release) {
+fn record_extended(release: &Release) {
     fs::create_dir_all(release.path("")).expect("the extended fleet's directory is created");
-    if !release.path(ARCHIVE).is_file() {
-        make::extended_fleet(&release.path(ARCHIVE));
+    if !release.path(FLEET_ARCHIVE).is_file() {
+        demo_fleet::record_extended(&release.path(FLEET_ARCHIVE));
     }
-    let fleet = OldFleet::start(release, Timestamp::now());
-    release.keep("stored.json", &run_all(&fleet, &EXTENDED_STORED));
-    release.keep("answers.json", &run_all(&fleet, &EXTENDED_ANSWERED));
+    let fleet = RestoredFleet::start(release, Timestamp::now());
+    release.write_json("stored.json", &run_all(&fleet, &EXTENDED_SAME_VALUE_COMMANDS));
+    release.write_json("answers.json", &run_all(&fleet, &EXTENDED_SAME_SHAPE_COMMANDS));
 }
 
-fn keep_answers(release: &Release) {
-    let fleet = OldFleet::start(release, Timestamp::now());
-    release.keep("stored.json", &run_all(&fleet, &STORED));
-    release.keep("answers.json", &run_all(&fleet, &ANSWERED));
+fn record_responses(release: &Release) {
+    let fleet = RestoredFleet::start(release, Timestamp::now());
+    release.write_json("stored.json", &run_all(&fleet, &SAME_VALUE_COMMANDS));
+    release.write_json("answers.json", &run_all(&fleet, &SAME_SHAPE_COMMANDS));
     let requests = [
         ("GET", "/getBackends", ""),
         ("POST", "/getBackends", ""),
@@ -141,10 +141,10 @@ fn keep_answers(release: &Release) {
         ("PUT", "/reload", ""),
         ("GET", "/nothing", ""),
         ("POST", "/reloadHaproxy", ""),
-        ("POST", "/reloadHaproxy", CONFIGURATION),
-        ("POST", "/reload", CONFIGURATION),
+        ("POST", "/reloadHaproxy", LB_AGENT_CONFIG),
+        ("POST", "/reload", LB_AGENT_CONFIG),
     ];
     let exchanges =
-        requests.map(|(method, path, body)| fleet.send(&Exchange::of(method, path, body)));
-    release.keep("lb-agent.json", &exchanges);
+        requests.map(|(method, path, body)| fleet.replay(&RecordedExchange::request(method, path, body)));
+    release.write_json("lb-agent.json", &exchanges);
 }

@@ -18,9 +18,9 @@ use std::time::{Duration, Instant};
 
 use clap::Parser;
 use hafleet_model::spec::TimeSpan;
-use hafleet_tests::load::Outcome;
-use hafleet_tests::trial::Verdict;
-use hafleet_tests::{Fleet, Trial, disk, fault};
+use hafleet_tests::load::LoadStats;
+use hafleet_tests::fault_runner::FaultReport;
+use hafleet_tests::{Fleet, FaultRunner, disk, fault};
 use rand::SeedableRng as _;
 use rand::rngs::StdRng;
 
@@ -40,36 +40,36 @@ struct Arguments {
 
 /// The totals of the run so far.
 #[derive(Debug, Default)]
-struct Tally {
+struct Totals {
     faults: usize,
     violations: usize,
-    acknowledged: usize,
+    acknowledged_writes: usize,
     requests: u64,
-    lost: u64,
+    lost_requests: u64,
     /// The faults, keyed by the time that the fleet took to recover.
-    settled: BTreeMap<Duration, String>,
+    recovery_times: BTreeMap<Duration, String>,
 }
 
-impl Tally {
-    fn count(&mut self, verdict: &Verdict) {
+impl Totals {
+    fn record(&mut self, verdict: &FaultReport) {
         self.faults += 1;
         self.violations += verdict.violations().len();
-        self.acknowledged += verdict.writes.acknowledged;
+        self.acknowledged_writes += verdict.writes.acknowledged;
         self.requests += verdict.traffic.values().map(|outcome| outcome.sent).sum::<u64>();
-        self.lost += verdict.traffic.values().map(Outcome::failed).sum::<u64>();
+        self.lost_requests += verdict.traffic.values().map(LoadStats::failed).sum::<u64>();
         if let Ok(elapsed) = &verdict.settled {
-            self.settled.insert(*elapsed, verdict.fault.clone());
+            self.recovery_times.insert(*elapsed, verdict.fault.clone());
         }
     }
 
     fn print(&self, seed: u64) {
-        let times: Vec<_> = self.settled.keys().collect();
+        let times: Vec<_> = self.recovery_times.keys().collect();
         let median = times.get(times.len() / 2).copied().copied();
         println!(
             "seed {seed}: {} faults, {} violations; {} writes acknowledged; {} requests, {} lost on faulty HAProxies",
-            self.faults, self.violations, self.acknowledged, self.requests, self.lost
+            self.faults, self.violations, self.acknowledged_writes, self.requests, self.lost_requests
         );
-        if let (Some(median), Some((longest, fault))) = (median, self.settled.last_key_value()) {
+        if let (Some(median), Some((longest, fault))) = (median, self.recovery_times.last_key_value()) {
             println!(
                 "recovery time: median {:.1} s, max {:.1} s, after: {fault}",
                 median.as_secs_f64(),
@@ -81,7 +81,7 @@ impl Tally {
 
 fn main() -> ExitCode {
     let arguments = Arguments::parse();
-    if !hafleet_tests::can_make_namespaces() {
+    if !hafleet_tests::can_create_namespaces() {
         return ExitCode::from(2);
     }
     let seed = arguments.seed.unwrap_or_else(rand::random);
@@ -92,19 +92,19 @@ fn main() -> ExitCode {
     let (started, mut rng, mut totals) = (
         Instant::now(),
         StdRng::seed_from_u64(seed),
-        Tally::default(),
+        Totals::default(),
     );
     let mut fleet = Fleet::builder().nodes(arguments.nodes).breakable_machines();
-    let has_breakable_disks = disk::can_mount_files();
+    let has_breakable_disks = disk::supports_loop_devices();
     if has_breakable_disks {
         fleet = fleet.breakable_disks();
     }
-    let trial = Trial::of(fleet.start());
+    let trial = FaultRunner::new(fleet.start());
     while started.elapsed() < arguments.length.duration() {
         let nodes = usize::from(arguments.nodes);
-        let mut fault = fault::random(&mut rng, nodes, has_breakable_disks);
+        let mut fault = fault::random_fault(&mut rng, nodes, has_breakable_disks);
         println!("{:>6.0?} s  {fault} …", started.elapsed().as_secs());
-        let Ok(verdict) = catch_unwind(AssertUnwindSafe(|| trial.suffer(&mut *fault))) else {
+        let Ok(verdict) = catch_unwind(AssertUnwindSafe(|| trial.run_fault(&mut *fault))) else {
             // The panic message is already on standard error.
             totals.faults += 1;
             totals.violations += 1;
@@ -115,7 +115,7 @@ fn main() -> ExitCode {
         for violation in verdict.violations() {
             println!("          VIOLATION: {violation}");
         }
-        totals.count(&verdict);
+        totals.record(&verdict);
         if verdict.settled.is_err() {
             break;
         }

@@ -5,37 +5,37 @@ use std::fs;
 use std::process::Command;
 use std::time::{Duration, Instant};
 
-use hafleet_tests::fleet::PATIENCE;
-use hafleet_tests::load::{Load, Plan};
-use hafleet_tests::prometheus::{Pace, Prometheus, TOKEN};
-use hafleet_tests::{lasting, wait_for};
+use hafleet_tests::fleet::FLEET_TIMEOUT;
+use hafleet_tests::load::{Load, LoadPlan};
+use hafleet_tests::prometheus::{AlertTiming, Prometheus, SCRAPE_TOKEN};
+use hafleet_tests::{short_or_full, wait_for};
 
-use super::watched;
+use super::monitored_fleet;
 
-const CHANGED: Duration = Duration::from_secs(5);
+const CHANGE_INTERVAL: Duration = Duration::from_secs(5);
 
 /// Covers spec changes, agent restarts, and a replacement machine that reuses a node ID.
 #[test]
 #[ignore = "needs root"]
 fn healthy_fleet_fires_no_alerts() {
-    let fleet = watched().start();
-    let prometheus = Prometheus::start(&fleet, Pace::Delivered);
+    let fleet = monitored_fleet().start();
+    let prometheus = Prometheus::start(&fleet, AlertTiming::Shipped);
     let mut revision = fleet.apply(1, &fleet.spec("first"));
     fleet.wait_converged(&revision);
-    prometheus.wait("all agents are scraped", "up == 1", 3);
-    prometheus.wait("there are no problems initially", "hafleet:problem", 0);
-    let plan = Plan {
+    prometheus.wait_series("all agents are scraped", "up == 1", 3);
+    prometheus.wait_series("there are no problems initially", "hafleet:problem", 0);
+    let plan = LoadPlan {
         targets: fleet
-            .numbers()
+            .node_numbers()
             .iter()
-            .map(|number| fleet.node(*number).traffic())
+            .map(|number| fleet.node(*number).traffic_address())
             .collect(),
         rate: 100,
     };
     let load = Load::start(fleet.outside(), plan);
     let (started, mut round) = (Instant::now(), 0);
     // Run long enough to restart each agent at least once.
-    while started.elapsed() < lasting(CHANGED * 5, Duration::from_secs(600)) {
+    while started.elapsed() < short_or_full(CHANGE_INTERVAL * 5, Duration::from_secs(600)) {
         let number = round % 3 + 1;
         revision = fleet.apply(number, &fleet.spec(&format!("round-{round}")));
         fleet.wait_converged(&revision);
@@ -45,18 +45,18 @@ fn healthy_fleet_fires_no_alerts() {
             fleet.wait_formed();
         }
         round += 1;
-        let next = started + CHANGED * u32::try_from(round).expect("a small number");
-        hafleet_tests::while_it_lasts(
+        let next = started + CHANGE_INTERVAL * u32::try_from(round).expect("a small number");
+        hafleet_tests::repeat_for(
             Instant::now(),
             next.saturating_duration_since(Instant::now()),
             || {},
         );
     }
-    load.stop_whole();
+    load.stop_expecting_no_errors();
 
     let replaced = fleet.node(fleet.follower());
     replaced.terminate_agent();
-    for haproxy in replaced.haproxies() {
+    for haproxy in replaced.haproxy_processes() {
         haproxy.kill();
     }
     for directory in ["data", "run"] {
@@ -78,24 +78,24 @@ fn healthy_fleet_fires_no_alerts() {
 #[test]
 #[ignore = "needs root"]
 fn target_discovery_lists_down_agents_but_not_removed_ones() {
-    let fleet = watched().start();
+    let fleet = monitored_fleet().start();
     fleet.node(1).terminate_agent();
-    let prometheus = Prometheus::start(&fleet, Pace::Hurried);
-    prometheus.wait("two agents are up", "up == 1", 2);
-    prometheus.wait("one agent is down", "up == 0", 1);
+    let prometheus = Prometheus::start(&fleet, AlertTiming::Shortened);
+    prometheus.wait_series("two agents are up", "up == 1", 2);
+    prometheus.wait_series("one agent is down", "up == 0", 1);
     let client = fleet.client_as("ada", &[2, 3]);
     client.run(&["node", "remove", "n1"]).expect_code(0);
-    prometheus.wait("the removed node is no longer a target", "up", 2);
+    prometheus.wait_series("the removed node is no longer a target", "up", 2);
 
     // An alert fires when no agent is left.
-    prometheus.wait(
+    prometheus.wait_series(
         "the alert is inactive while agents are up",
         "ALERTS{alertname=\"HafleetNoAgent\"}",
         0,
     );
     fleet.kill_agent(2);
     fleet.kill_agent(3);
-    prometheus.wait(
+    prometheus.wait_series(
         "the alert fires",
         "ALERTS{alertname=\"HafleetNoAgent\",alertstate=\"firing\"}",
         1,
@@ -105,7 +105,7 @@ fn target_discovery_lists_down_agents_but_not_removed_ones() {
 #[test]
 #[ignore = "needs root"]
 fn scrape_stays_small_with_two_thousand_servers() {
-    let fleet = watched().nodes(1).start();
+    let fleet = monitored_fleet().nodes(1).start();
     let mut spec = "version: 1\nfrontends: [{name: web, binds: [{address: node, port: 8080}], default_backend: b0}]\nbackends:\n"
         .to_owned();
     for backend in 0..300 {
@@ -119,18 +119,18 @@ fn scrape_stays_small_with_two_thousand_servers() {
             .expect("writing to a String cannot fail");
         }
     }
-    fleet.apply_everywhere(1, &spec);
-    let prometheus = Prometheus::start(&fleet, Pace::Delivered);
-    prometheus.wait("the agent is scraped", "up == 1", 1);
-    wait_for("all backends are exported", PATIENCE, || {
+    fleet.apply_and_wait(1, &spec);
+    let prometheus = Prometheus::start(&fleet, AlertTiming::Shipped);
+    prometheus.wait_series("the agent is scraped", "up == 1", 1);
+    wait_for("all backends are exported", FLEET_TIMEOUT, || {
         let series = prometheus.series("count(haproxy_backend_active_servers) == 300");
         (series.len() == 1).then_some(()).ok_or("backends are missing")
     });
-    prometheus.wait("a scrape is small", "scrape_samples_scraped < 20000", 1);
+    prometheus.wait_series("a scrape is small", "scrape_samples_scraped < 20000", 1);
 
     let size = |query: &str, extra_args: &[&str]| {
         let mut curl = Command::new("curl");
-        let token = format!("Authorization: Bearer {TOKEN}");
+        let token = format!("Authorization: Bearer {SCRAPE_TOKEN}");
         curl.args([
             "-sk",
             "-o",
@@ -145,7 +145,7 @@ fn scrape_stays_small_with_two_thousand_servers() {
             "https://{}:7443/metrics{query}",
             fleet.node(1).address()
         ));
-        let size = fleet.client().finish(curl).expect_code(0).stdout;
+        let size = fleet.client().run_command(curl).expect_code(0).stdout;
         size.parse::<u64>().expect("a number")
     };
     let (all, backends) = (size("", &[]), size("?scope=backend", &[]));

@@ -3,45 +3,45 @@
 //! Each test triggers the real cause of a problem in a fleet that a real Prometheus monitors with the shipped rules. It
 //! then compares the reported severity with the effect on clients.
 //!
-//! Every new problem in the manual needs a [`Scenario`](scene::Scenario) here that triggers and clears it.
+//! Every new problem in the manual needs a [`Scenario`](fixture::Scenario) here that triggers and clears it.
 
 mod agents;
-mod fleets;
+mod cluster;
 mod healthy;
-mod machines;
+mod hosts;
 mod rules;
-mod scene;
+mod fixture;
 mod servers;
-mod shown;
+mod certificates;
 
 use std::collections::BTreeSet;
 use std::slice;
 
 use hafleet_tests::Fleet;
-use hafleet_tests::agent::Settings;
-use hafleet_tests::fleet::Builder;
-use hafleet_tests::prometheus::watch;
+use hafleet_tests::agent::AgentSettings;
+use hafleet_tests::fleet::FleetBuilder;
+use hafleet_tests::prometheus::enable_monitoring;
 
-use scene::{Entry, Scene};
+use fixture::{Scenario, Fixture};
 
 /// All scenarios, in the groups in which the tests run them.
-const WALKED: &[&[Entry]] = &[
-    servers::CHECKED,
-    servers::FOUND,
-    servers::CHANGED,
-    servers::LISTED,
-    agents::WRITTEN,
-    agents::THERE,
-    agents::GONE,
-    machines::BROKEN,
-    machines::FULL,
-    machines::ADDRESS,
-    machines::DRAINED,
-    machines::MONTHS,
-    shown::SHOWN,
-    fleets::HALVES,
-    fleets::BEHIND,
-    fleets::NAMES,
+const SCENARIOS: &[&[Scenario]] = &[
+    servers::HEALTH_CHECKS,
+    servers::DISCOVERY,
+    servers::SPEC_CHANGES,
+    servers::DENY_LISTS_AND_ROUTING_TESTS,
+    agents::CONFIGURATION,
+    agents::CONNECTIVITY,
+    agents::RESTARTS,
+    hosts::HAPROXY_AND_CLOCK,
+    hosts::FULL_DISKS,
+    hosts::LOST_ADDRESS,
+    hosts::OVERRIDES,
+    hosts::NODE_CERTIFICATE_EXPIRY,
+    certificates::CERTIFICATES,
+    cluster::SPLIT_FLEET,
+    cluster::LAGGING_NODE,
+    cluster::DNS,
 ];
 
 /// Problems without a scenario.
@@ -49,7 +49,7 @@ const WALKED: &[&[Entry]] = &[
 /// The VIP, Elastic IP, traffic analysis and rollout tests trigger those that need their own HAProxy or clients. The
 /// agent's unit tests cover the rest: one that cannot coexist with `rollout`, two that take at least ten minutes, and
 /// one that clears before every channel reports it.
-const ELSEWHERE: [&str; 16] = [
+const TESTED_ELSEWHERE: [&str; 16] = [
     "address-not-served",
     "address-nowhere",
     "address-twice",
@@ -70,103 +70,103 @@ const ELSEWHERE: [&str; 16] = [
 
 #[test]
 fn every_documented_problem_is_tested() {
-    let tested = WALKED.iter().flat_map(|scenarios| scenarios.iter());
+    let tested = SCENARIOS.iter().flat_map(|scenarios| scenarios.iter());
     let tested: BTreeSet<_> = tested.map(|scenario| scenario.id.to_owned()).collect();
-    let mut documented = rules::told();
+    let mut documented = rules::documented_problems();
     // No agent can report this problem; the `healthy` module tests it.
     documented.remove("no-agent");
-    documented.retain(|id| !ELSEWHERE.contains(&id.as_str()));
+    documented.retain(|id| !TESTED_ELSEWHERE.contains(&id.as_str()));
     assert_eq!(tested, documented);
 }
 
-fn watched() -> Builder {
-    watched_with(|_| String::new())
+fn monitored_fleet() -> FleetBuilder {
+    monitored_fleet_with(|_| String::new())
 }
 
 /// Returns a builder for a fleet that exports metrics. `extra_config` returns additional `agent.toml` text for each
 /// node.
-fn watched_with(extra_config: impl Fn(&Settings) -> String + 'static) -> Builder {
+fn monitored_fleet_with(extra_config: impl Fn(&AgentSettings) -> String + 'static) -> FleetBuilder {
     Fleet::builder().settings(move |settings| {
-        watch(settings);
+        enable_monitoring(settings);
         let extra_config = extra_config(settings);
-        settings.parts.push(extra_config);
+        settings.extra_sections.push(extra_config);
     })
 }
 
-fn one_by_one(fixture: &Scene<'_>, scenarios: &[Entry]) {
+fn verify_separately(fixture: &Fixture<'_>, scenarios: &[Scenario]) {
     scenarios
         .iter()
-        .for_each(|scenario| fixture.walk(slice::from_ref(scenario)));
+        .for_each(|scenario| fixture.verify(slice::from_ref(scenario)));
 }
 
 #[test]
 #[ignore = "needs root"]
 fn server_and_spec_problems() {
-    let fleet = watched().start();
-    let fixture = Scene::set(&fleet, servers::spec(&fleet), &servers::ports());
-    fixture.walk(servers::CHECKED);
-    fixture.walk(servers::CHANGED);
-    fixture.walk(servers::LISTED);
+    let fleet = monitored_fleet().start();
+    let fixture = Fixture::start(&fleet, servers::spec(&fleet), &servers::server_ports());
+    fixture.verify(servers::HEALTH_CHECKS);
+    fixture.verify(servers::SPEC_CHANGES);
+    fixture.verify(servers::DENY_LISTS_AND_ROUTING_TESTS);
 }
 
 #[test]
 #[ignore = "needs root"]
 fn certificate_problems() {
-    let fleet = watched().start();
-    let fixture = Scene::set(&fleet, shown::spec(&fleet), &[8101]);
-    fixture.walk(shown::SHOWN);
+    let fleet = monitored_fleet().start();
+    let fixture = Fixture::start(&fleet, certificates::spec(&fleet), &[8101]);
+    fixture.verify(certificates::CERTIFICATES);
 }
 
 #[test]
 #[ignore = "needs root"]
 fn discovery_problems() {
-    let fleet = watched().start();
-    let fixture = Scene::set(&fleet, servers::spec(&fleet), &servers::ports());
-    fixture.walk(servers::FOUND);
+    let fleet = monitored_fleet().start();
+    let fixture = Fixture::start(&fleet, servers::spec(&fleet), &servers::server_ports());
+    fixture.verify(servers::DISCOVERY);
 }
 
 #[test]
 #[ignore = "needs root"]
 fn agent_config_problems() {
-    let fleet = watched().start();
-    let fixture = Scene::set(&fleet, fleet.spec("first"), &[]);
-    fixture.walk(agents::WRITTEN);
+    let fleet = monitored_fleet().start();
+    let fixture = Fixture::start(&fleet, fleet.spec("first"), &[]);
+    fixture.verify(agents::CONFIGURATION);
 }
 
 #[test]
 #[ignore = "needs root"]
 fn membership_and_connectivity_problems() {
-    let fleet = watched().start();
-    let fixture = Scene::set(&fleet, fleet.spec("first"), &[]);
-    fixture.walk(agents::THERE);
-    one_by_one(&fixture, agents::GONE);
+    let fleet = monitored_fleet().start();
+    let fixture = Fixture::start(&fleet, fleet.spec("first"), &[]);
+    fixture.verify(agents::CONNECTIVITY);
+    verify_separately(&fixture, agents::RESTARTS);
 }
 
 #[test]
 #[ignore = "needs root"]
 fn host_problems() {
-    let fleet = watched().breakable_machines().start();
-    let fixture = Scene::set(&fleet, fleet.spec("first"), &[]);
-    fixture.walk(machines::BROKEN);
-    one_by_one(&fixture, machines::FULL);
-    fixture.walk(machines::ADDRESS);
+    let fleet = monitored_fleet().breakable_machines().start();
+    let fixture = Fixture::start(&fleet, fleet.spec("first"), &[]);
+    fixture.verify(hosts::HAPROXY_AND_CLOCK);
+    verify_separately(&fixture, hosts::FULL_DISKS);
+    fixture.verify(hosts::LOST_ADDRESS);
 }
 
 #[test]
 #[ignore = "needs root"]
 fn time_dependent_problems() {
-    let fleet = watched().breakable_machines().start();
-    let fixture = Scene::set(&fleet, fleet.spec("first"), &[]);
-    fixture.walk(machines::DRAINED);
-    fixture.walk(machines::MONTHS);
+    let fleet = monitored_fleet().breakable_machines().start();
+    let fixture = Fixture::start(&fleet, fleet.spec("first"), &[]);
+    fixture.verify(hosts::OVERRIDES);
+    fixture.verify(hosts::NODE_CERTIFICATE_EXPIRY);
 }
 
 #[test]
 #[ignore = "needs root"]
 fn split_fleet_problems() {
-    let fleet = watched().nodes(2).start();
-    let fixture = Scene::set(&fleet, fleet.spec("first"), &[]);
-    one_by_one(&fixture, fleets::HALVES);
+    let fleet = monitored_fleet().nodes(2).start();
+    let fixture = Fixture::start(&fleet, fleet.spec("first"), &[]);
+    verify_separately(&fixture, cluster::SPLIT_FLEET);
 }
 
 #[test]
@@ -174,21 +174,21 @@ fn split_fleet_problems() {
 fn delayed_reload_problems() {
     let fleet = Fleet::builder().nodes(2).breakable_machines();
     let fleet = fleet.settings(|settings| {
-        watch(settings);
-        settings.haproxy = vec!["reload_min_interval = \"1h\"".to_owned()];
+        enable_monitoring(settings);
+        settings.haproxy_lines = vec!["reload_min_interval = \"1h\"".to_owned()];
     });
     let fleet = fleet.start();
-    let fixture = Scene::set(&fleet, fleet.spec("first"), &[]);
-    fixture.walk(fleets::BEHIND);
+    let fixture = Fixture::start(&fleet, fleet.spec("first"), &[]);
+    fixture.verify(cluster::LAGGING_NODE);
 }
 
 #[test]
 #[ignore = "needs root"]
 fn dns_problems() {
     // Use one node, because a leader that cannot publish would hand over to another.
-    let fleet = watched_with(fleets::keys).nodes(1).start();
-    let (knot, spec) = fleets::named(&fleet);
-    let fixture = Scene::set(&fleet, spec, &[]);
+    let fleet = monitored_fleet_with(cluster::tsig_key_config).nodes(1).start();
+    let (knot, spec) = cluster::start_dns(&fleet);
+    let fixture = Fixture::start(&fleet, spec, &[]);
     fixture.knot.replace(Some(knot));
-    one_by_one(&fixture, fleets::NAMES);
+    verify_separately(&fixture, cluster::DNS);
 }

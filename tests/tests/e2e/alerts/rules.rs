@@ -6,15 +6,15 @@ use std::fs;
 use std::path::Path;
 use std::process::Command;
 
-use hafleet_tests::machine::repository;
-use hafleet_tests::scratch::Scratch;
+use hafleet_tests::host::repository_root;
+use hafleet_tests::scratch::ScratchDir;
 
 fn read(path: &str) -> String {
-    fs::read_to_string(repository().join(path)).expect("a file of the repository")
+    fs::read_to_string(repository_root().join(path)).expect("a file of the repository")
 }
 
 /// Returns the problem IDs that the manual documents.
-pub(crate) fn told() -> BTreeSet<String> {
+pub(crate) fn documented_problems() -> BTreeSet<String> {
     let text = read("docs/src/problems.md");
     let headings = text.lines().filter_map(|line| line.strip_prefix("## "));
     headings.map(str::to_owned).collect()
@@ -22,7 +22,7 @@ pub(crate) fn told() -> BTreeSet<String> {
 
 /// Runs `promtool test rules` with `tests` against the shipped rules.
 fn test_rules(directory: &Path, tests: &str) {
-    let rules = repository().join("deploy/prometheus/hafleet.rules.yml");
+    let rules = repository_root().join("deploy/prometheus/hafleet.rules.yml");
     let file = directory.join("tests.yml");
     fs::write(&file, format!("rule_files: [{rules:?}]\n{tests}")).expect("a file");
     let output = Command::new("promtool")
@@ -38,7 +38,7 @@ fn test_rules(directory: &Path, tests: &str) {
 /// reporting.
 #[test]
 fn each_documented_problem_fires_one_alert() {
-    let mut ids = told();
+    let mut ids = documented_problems();
     // These alerts use other metrics and are tested in `hafleet.rules.test.yml`.
     for id in ["no-agent", "no-majority"] {
         assert!(ids.remove(id), "{id}");
@@ -75,7 +75,7 @@ fn each_documented_problem_fires_one_alert() {
         "evaluation_interval: 4m\ntests:\n- interval: 4m\n  input_series:\n{input_series}  promql_expr_test:\n  \
          - expr: {fired}\n    eval_time: 4h\n    exp_samples:\n{expected}"
     );
-    test_rules(Scratch::new().path(), &tests);
+    test_rules(ScratchDir::new().path(), &tests);
 }
 
 #[test]
@@ -85,13 +85,13 @@ fn alerts_refer_only_to_documented_problems() {
     let ids = commands.filter_map(|rest| rest.split(['"', '\n']).next());
     let ids: BTreeSet<_> = ids.filter(|id| !id.contains("{{")).collect();
     assert!(ids.contains("backend-down"), "{ids:?}");
-    let documented = told();
+    let documented = documented_problems();
     let missing: Vec<_> = ids.iter().filter(|id| !documented.contains(**id)).collect();
     assert!(missing.is_empty(), "{missing:?}");
 }
 
 /// Returns the HAProxy metric names that occur in `text`.
-fn figures(text: &str) -> BTreeSet<&str> {
+fn haproxy_metric_names(text: &str) -> BTreeSet<&str> {
     let words = text.split(|c: char| !c.is_ascii_alphanumeric() && c != '_');
     words.filter(|word| word.starts_with("haproxy_")).collect()
 }
@@ -103,5 +103,5 @@ fn scrape_config_selects_the_metrics_that_are_used() {
         read("deploy/grafana/hafleet.json"),
         read("deploy/prometheus/hafleet.rules.yml"),
     );
-    assert_eq!(figures(&config), figures(&format!("{dashboard} {rules}")));
+    assert_eq!(haproxy_metric_names(&config), haproxy_metric_names(&format!("{dashboard} {rules}")));
 }

@@ -4,12 +4,12 @@ use std::fs;
 use std::net::{SocketAddr, TcpStream};
 
 use hafleet_tests::Fleet;
-use hafleet_tests::fleet::PATIENCE;
-use hafleet_tests::listed::List;
+use hafleet_tests::fleet::FLEET_TIMEOUT;
+use hafleet_tests::server_list::ServerListFile;
 use hafleet_tests::wait_for;
 
-use super::scene::{Entry, Scene, Undo, entry};
-use super::shown::certificate;
+use super::fixture::{Scenario, Fixture, Undo, scenario};
+use super::certificates::certificate;
 
 /// The backends of [`spec`] and their server ports. The frontend of the backend at index `i` listens on port `8080 +
 /// i`.
@@ -21,11 +21,11 @@ const BACKENDS: [(&str, &[u16]); 5] = [
     ("odd", &[8106, 8107]),
 ];
 /// The port of a TCP frontend that keeps connections open.
-const HELD: u16 = 9000;
+const LONG_LIVED_PORT: u16 = 9000;
 /// The leader reports discovery problems only after 10 s.
-const OF_SOURCES: std::time::Duration = std::time::Duration::from_secs(25);
+const DISCOVERY_REPORT_TIMEOUT: std::time::Duration = std::time::Duration::from_secs(25);
 
-pub(crate) fn ports() -> Vec<u16> {
+pub(crate) fn server_ports() -> Vec<u16> {
     let ports = BACKENDS.iter().flat_map(|(_, ports)| ports.iter());
     ports.copied().collect()
 }
@@ -47,54 +47,54 @@ pub(crate) fn spec(fleet: &Fleet) -> String {
     }
     format!(
         "version: 1\ndiscovery: {{poll_interval: 1s, shrink_confirm: 100}}\nfrontends:\n{frontends}\
-         - {{name: long, mode: tcp, binds: [{{address: node, port: {HELD}}}], default_backend: held}}\n\
+         - {{name: long, mode: tcp, binds: [{{address: node, port: {LONG_LIVED_PORT}}}], default_backend: held}}\n\
          backends:\n{backends}\
          - {{name: held, mode: tcp, servers: [{{name: s1, address: {server}, port: 8101}}]}}\n"
     )
 }
 
-pub(crate) const CHECKED: &[Entry] = &[
-    entry("backend-down", |fixture| fixture.stop_server(8102)).clients(|fixture| fixture.any_fails(8081)),
-    entry("backend-down-on-some", |fixture| block(fixture, 8103))
-        .clients(|fixture| fixture.any_fails(8082)),
-    entry("server-down", |fixture| fixture.stop_server(8104)).clients(|fixture| fixture.any_fails(8083)),
-    entry("lb-differs", |fixture| block(fixture, 8106)).clients(|fixture| fixture.any_fails(8084)),
+pub(crate) const HEALTH_CHECKS: &[Scenario] = &[
+    scenario("backend-down", |fixture| fixture.stop_server(8102)).with_client_probe(|fixture| fixture.fails_on_any_node(8081)),
+    scenario("backend-down-on-some", |fixture| block_server_from_node_3(fixture, 8103))
+        .with_client_probe(|fixture| fixture.fails_on_any_node(8082)),
+    scenario("server-down", |fixture| fixture.stop_server(8104)).with_client_probe(|fixture| fixture.fails_on_any_node(8083)),
+    scenario("lb-differs", |fixture| block_server_from_node_3(fixture, 8106)).with_client_probe(|fixture| fixture.fails_on_any_node(8084)),
 ];
 
-pub(crate) const FOUND: &[Entry] = &[
-    entry("source-fails", |fixture| {
-        find(fixture, "missing", &[8101], List::remove)
+pub(crate) const DISCOVERY: &[Scenario] = &[
+    scenario("source-fails", |fixture| {
+        discover_then_change(fixture, "missing", &[8101], ServerListFile::remove)
     })
-    .within(OF_SOURCES),
-    entry("source-held-back", |fixture| {
-        let remaining = outside(fixture, 8101);
-        find(fixture, "fewer", &[8101, 8104, 8105, 8106, 8107], |list| {
+    .with_timeout(DISCOVERY_REPORT_TIMEOUT),
+    scenario("source-held-back", |fixture| {
+        let remaining = server_address(fixture, 8101);
+        discover_then_change(fixture, "fewer", &[8101, 8104, 8105, 8106, 8107], |list| {
             list.write([remaining]);
         })
     })
-    .within(OF_SOURCES),
-    entry("server-refused", |fixture| {
+    .with_timeout(DISCOVERY_REPORT_TIMEOUT),
+    scenario("server-refused", |fixture| {
         let agent_address = (fixture.fleet.node(1).address(), hafleet_tests::agent::PORT).into();
-        let both = [outside(fixture, 8101), agent_address];
-        find(fixture, "refused", &[8101], |list| list.write(both))
+        let both = [server_address(fixture, 8101), agent_address];
+        discover_then_change(fixture, "refused", &[8101], |list| list.write(both))
     })
-    .within(OF_SOURCES),
-    entry("server-on-loopback", |fixture| {
-        let list = List::new(fixture.fleet.scratch());
+    .with_timeout(DISCOVERY_REPORT_TIMEOUT),
+    scenario("server-on-loopback", |fixture| {
+        let list = ServerListFile::new(fixture.fleet.scratch());
         list.write(["127.0.0.1:8108".parse().expect("an address")]);
-        let opt_in = source("own", &list).replace("}]}", ", loopback: true}]}");
-        drop(fixture.add("own", &opt_in));
-        wait_has(fixture, "own", 8108);
+        let opt_in = backend_with_source("own", &list).replace("}]}", ", loopback: true}]}");
+        drop(fixture.add_backend("own", &opt_in));
+        wait_for_server(fixture, "own", 8108);
         // The user removes `loopback: true` again.
-        fixture.add("own", &source("own", &list))
+        fixture.add_backend("own", &backend_with_source("own", &list))
     })
-    .within(OF_SOURCES),
+    .with_timeout(DISCOVERY_REPORT_TIMEOUT),
 ];
 
-pub(crate) const CHANGED: &[Entry] = &[
-    entry("old-processes", |fixture| {
+pub(crate) const SPEC_CHANGES: &[Scenario] = &[
+    scenario("old-processes", |fixture| {
         let connect_and_reload = |round: u8| {
-            let target = (fixture.fleet.node(1).address(), HELD);
+            let target = (fixture.fleet.node(1).address(), LONG_LIVED_PORT);
             let connection = fixture.fleet.outside().run(|| TcpStream::connect(target));
             let marked =
                 format!("raw: [http-response set-header x-round {round}], default_backend: app}}");
@@ -108,11 +108,11 @@ pub(crate) const CHANGED: &[Entry] = &[
             fixture.apply(&fixture.spec);
         })
     }),
-    entry("spec-refused", |fixture| {
+    scenario("spec-refused", |fixture| {
         // One node lacks a certificate that the others have.
         let certificate = certificate(fixture.fleet).pem();
         let lacking = fixture.fleet.follower();
-        let others = fixture.fleet.numbers().into_iter();
+        let others = fixture.fleet.node_numbers().into_iter();
         for number in others.filter(|number| *number != lacking) {
             let home = &fixture.fleet.node(number).settings().home;
             fs::write(home.join("certificates/own.pem"), &certificate).expect("a file");
@@ -124,8 +124,8 @@ pub(crate) const CHANGED: &[Entry] = &[
 ];
 
 /// Problems with deny lists and routing tests. The spec of the first scenario triggers all three.
-pub(crate) const LISTED: &[Entry] = &[
-    entry("blocklist-held-back", |fixture| {
+pub(crate) const DENY_LISTS_AND_ROUTING_TESTS: &[Scenario] = &[
+    scenario("blocklist-held-back", |fixture| {
         let scratch = fixture.fleet.scratch();
         let networks = (0..12).map(|last| format!("192.0.2.{last}\n"));
         let list = scratch.file("denied.txt", &networks.collect::<String>());
@@ -140,37 +140,37 @@ pub(crate) const LISTED: &[Entry] = &[
         let client = fixture.client();
         client.apply(&spec, &[]).expect_code(2);
         let written = client.apply(&spec, &["--without-tests"]);
-        let revision = hafleet_tests::fleet::written(&written);
-        let all = fixture.fleet.numbers();
+        let revision = hafleet_tests::fleet::committed_revision(&written);
+        let all = fixture.fleet.node_numbers();
         fixture.fleet.wait_applied(&all, &revision);
         fs::write(list, "").expect("a file");
         Box::new(|| drop(fixture.apply(&fixture.spec)))
     }),
-    entry("blocklist-lines", |_| Box::new(|| {})),
-    entry("route-tests-fail", |_| Box::new(|| {})),
+    scenario("blocklist-lines", |_| Box::new(|| {})),
+    scenario("route-tests-fail", |_| Box::new(|| {})),
 ];
 
 /// Blocks connections from node 3 to the server on `port`.
-fn block<'s>(fixture: &'s Scene<'_>, port: u16) -> Undo<'s> {
+fn block_server_from_node_3<'s>(fixture: &'s Fixture<'_>, port: u16) -> Undo<'s> {
     let rule = format!("OUTPUT -p tcp --dport {port} -j REJECT");
-    fixture.on(3, &format!("iptables -A {rule}"));
-    Box::new(move || fixture.on(3, &format!("iptables -D {rule}")))
+    fixture.run_on_node(3, &format!("iptables -A {rule}"));
+    Box::new(move || fixture.run_on_node(3, &format!("iptables -D {rule}")))
 }
 
-fn outside(fixture: &Scene<'_>, port: u16) -> SocketAddr {
+fn server_address(fixture: &Fixture<'_>, port: u16) -> SocketAddr {
     (fixture.fleet.outside_address(), port).into()
 }
 
 /// Returns the YAML of a backend `name` that discovers its servers from `list`.
-fn source(name: &str, list: &List) -> String {
+fn backend_with_source(name: &str, list: &ServerListFile) -> String {
     format!(
         "- {{name: {name}, sources: [file: {{path: {}}}]}}\n",
         list.path().display()
     )
 }
 
-fn wait_has(fixture: &Scene<'_>, backend: &str, port: u16) {
-    wait_for("the server is discovered", PATIENCE, || {
+fn wait_for_server(fixture: &Fixture<'_>, backend: &str, port: u16) {
+    wait_for("the server is discovered", FLEET_TIMEOUT, || {
         let servers = fixture.client().run(&["servers", backend]);
         let is_listed = servers.stdout.contains(&format!("s{port}"));
         is_listed.then_some(()).ok_or(servers.to_string())
@@ -178,16 +178,16 @@ fn wait_has(fixture: &Scene<'_>, backend: &str, port: u16) {
 }
 
 /// Adds a backend `name` that discovers the servers on `ports` from a file, then applies `change` to that file.
-fn find<'s>(
-    fixture: &'s Scene<'_>,
+fn discover_then_change<'s>(
+    fixture: &'s Fixture<'_>,
     name: &'static str,
     ports: &[u16],
-    change: impl Fn(&List),
+    change: impl Fn(&ServerListFile),
 ) -> Undo<'s> {
-    let list = List::new(fixture.fleet.scratch());
-    list.write(ports.iter().map(|port| outside(fixture, *port)));
-    let undo = fixture.add(name, &source(name, &list));
-    wait_has(fixture, name, ports[0]);
+    let list = ServerListFile::new(fixture.fleet.scratch());
+    list.write(ports.iter().map(|port| server_address(fixture, *port)));
+    let undo = fixture.add_backend(name, &backend_with_source(name, &list));
+    wait_for_server(fixture, name, ports[0]);
     change(&list);
     undo
 }

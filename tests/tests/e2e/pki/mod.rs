@@ -5,27 +5,27 @@ mod tokens;
 use std::fs;
 use std::path::Path;
 
-use hafleet_api::access::{Needed, SERVICES};
+use hafleet_api::access::{AccessRule, SERVICES};
 use hafleet_api::v1::{self, audit_record, node_status};
 use hafleet_identity::Role;
-use hafleet_tests::fleet::PATIENCE;
-use hafleet_tests::stranger::Stranger;
+use hafleet_tests::fleet::FLEET_TIMEOUT;
+use hafleet_tests::raw_peer::RawPeer;
 use hafleet_tests::terminal::Terminal;
-use hafleet_tests::{Client, Fleet, wait_for, wait_until};
+use hafleet_tests::{CliClient, Fleet, wait_for, wait_until};
 use tonic::Code;
 
-fn text(path: &Path) -> &str {
+fn path_str(path: &Path) -> &str {
     path.to_str().expect("a UTF-8 path")
 }
 
 /// Runs `hafleet pki` as an admin, with the root CA of `fleet`.
-fn pki(fleet: &Fleet, args: &[&str]) -> hafleet_tests::Finished {
-    let ca_directory = fleet.authority().directory();
-    let args = [&["pki"], args, &["--authority", text(&ca_directory)]].concat();
+fn pki(fleet: &Fleet, args: &[&str]) -> hafleet_tests::CommandOutput {
+    let ca_directory = fleet.ca().directory();
+    let args = [&["pki"], args, &["--authority", path_str(&ca_directory)]].concat();
     fleet.client().run(&args)
 }
 
-fn node_of(client: &Client<'_>, id: &str) -> Option<v1::NodeStatus> {
+fn find_node(client: &CliClient<'_>, id: &str) -> Option<v1::NodeStatus> {
     let status = client.status().ok()?;
     status.nodes.into_iter().find(|node| node.id == id)
 }
@@ -33,8 +33,8 @@ fn node_of(client: &Client<'_>, id: &str) -> Option<v1::NodeStatus> {
 /// Returns the certificate that the agent of node `number` reports as in use.
 fn certificate_of(fleet: &Fleet, number: usize) -> v1::NodeCertificate {
     let id = fleet.node(number).id().to_owned();
-    wait_for("the agent reports its certificate", PATIENCE, || {
-        let node = node_of(&fleet.client_of(number), &id);
+    wait_for("the agent reports its certificate", FLEET_TIMEOUT, || {
+        let node = find_node(&fleet.client_for(number), &id);
         node.and_then(|node| node.certificate).ok_or("none yet")
     })
 }
@@ -42,8 +42,8 @@ fn certificate_of(fleet: &Fleet, number: usize) -> v1::NodeCertificate {
 fn wait_dead(fleet: &Fleet, observers: &[usize], number: usize) {
     let id = fleet.node(number).id().to_owned();
     for observer in observers {
-        wait_until("the node is reported dead", PATIENCE, || {
-            let node = node_of(&fleet.client_of(*observer), &id);
+        wait_until("the node is reported dead", FLEET_TIMEOUT, || {
+            let node = find_node(&fleet.client_for(*observer), &id);
             node.is_some_and(|node| node.liveness() == node_status::Liveness::Dead)
         });
     }
@@ -52,22 +52,22 @@ fn wait_dead(fleet: &Fleet, observers: &[usize], number: usize) {
 #[test]
 #[ignore = "needs root"]
 fn certificates_are_renewed_without_a_restart() {
-    let (fleet, _) = Fleet::serving();
+    let (fleet, _) = Fleet::start_serving();
     let agents = || {
-        let numbers = fleet.numbers().into_iter();
+        let numbers = fleet.node_numbers().into_iter();
         numbers.map(|number| fleet.node(number).agent_process())
     };
     let before: Vec<_> = agents().collect();
-    let serials = fleet.numbers().into_iter();
+    let serials = fleet.node_numbers().into_iter();
     let old: Vec<_> = serials
         .map(|number| certificate_of(&fleet, number).serial)
         .collect();
-    for number in fleet.numbers() {
-        let identity = fleet.node(number).settings().identity.clone();
-        pki(&fleet, &["renew", text(&identity)]).expect_code(0);
+    for number in fleet.node_numbers() {
+        let identity = fleet.node(number).settings().identity_dir.clone();
+        pki(&fleet, &["renew", path_str(&identity)]).expect_code(0);
     }
-    for (number, old) in fleet.numbers().into_iter().zip(&old) {
-        wait_until("a renewed certificate is in use", PATIENCE, || {
+    for (number, old) in fleet.node_numbers().into_iter().zip(&old) {
+        wait_until("a renewed certificate is in use", FLEET_TIMEOUT, || {
             certificate_of(&fleet, number).serial != *old
         });
         assert!(!certificate_of(&fleet, number).ending);
@@ -75,7 +75,7 @@ fn certificates_are_renewed_without_a_restart() {
     // Revoking the old serials locks out any node that still uses one, even on an open connection.
     let serials: Vec<_> = old.iter().flat_map(|old| ["--serial", old]).collect();
     pki(&fleet, &[&["revoke", "--publish"], &serials[..]].concat()).expect_code(0);
-    wait_until("all nodes have the revocation list", PATIENCE, || {
+    wait_until("all nodes have the revocation list", FLEET_TIMEOUT, || {
         let status = fleet.client().status();
         status.is_ok_and(|status| {
             let mut nodes = status.nodes.iter();
@@ -83,16 +83,16 @@ fn certificates_are_renewed_without_a_restart() {
         })
     });
     fleet.wait_formed();
-    fleet.apply_everywhere(2, &fleet.spec("second"));
+    fleet.apply_and_wait(2, &fleet.spec("second"));
     assert!(agents().eq(before), "no agent was restarted");
 
     // The agent rejects another node's certificate, and reports the error.
-    let identity = fleet.node(1).settings().identity.clone();
+    let identity = fleet.node(1).settings().identity_dir.clone();
     let valid_serial = certificate_of(&fleet, 1).serial;
     let own_certificate = fs::read(identity.join("cert.pem")).expect("a certificate");
-    let other = fleet.node(2).settings().identity.join("cert.pem");
+    let other = fleet.node(2).settings().identity_dir.join("cert.pem");
     fs::copy(other, identity.join("cert.pem")).expect("the file is copied");
-    wait_until("the wrong certificate is reported", PATIENCE, || {
+    wait_until("the wrong certificate is reported", FLEET_TIMEOUT, || {
         certificate_of(&fleet, 1).error.contains("cert.pem")
     });
     assert_eq!(certificate_of(&fleet, 1).serial, valid_serial);
@@ -101,7 +101,7 @@ fn certificates_are_renewed_without_a_restart() {
     fs::write(identity.join("cert.pem"), own_certificate).expect("the certificate is restored");
     wait_until(
         "the certificate error clears",
-        PATIENCE,
+        FLEET_TIMEOUT,
         || certificate_of(&fleet, 1).error.is_empty(),
     );
     fleet.wait_formed();
@@ -123,12 +123,12 @@ fn expired_certificate_is_rejected_and_logged_on_both_sides() {
         "8s",
         "--out",
     ];
-    pki(&fleet, &[&args[..], &[text(&short_lived)]].concat()).expect_code(0);
-    let identity = fleet.node(2).settings().identity.clone();
+    pki(&fleet, &[&args[..], &[path_str(&short_lived)]].concat()).expect_code(0);
+    let identity = fleet.node(2).settings().identity_dir.clone();
     for file in ["key.pem", "cert.pem"] {
         fs::copy(short_lived.join(file), identity.join(file)).expect("the file is copied");
     }
-    let expiring = wait_for("the certificate is reported as expiring", PATIENCE, || {
+    let expiring = wait_for("the certificate is reported as expiring", FLEET_TIMEOUT, || {
         let certificate = certificate_of(&fleet, 2);
         if certificate.ending {
             Ok(certificate)
@@ -144,31 +144,31 @@ fn expired_certificate_is_rejected_and_logged_on_both_sides() {
     fleet.node(2).wait_logged("certificate ends soon");
 
     let expires_at = expiring.not_after.expect("an expiry time").seconds;
-    wait_until("the certificate has expired", PATIENCE, || {
+    wait_until("the certificate has expired", FLEET_TIMEOUT, || {
         std::time::SystemTime::UNIX_EPOCH
             .elapsed()
             .is_ok_and(|now| now.as_secs().cast_signed() > expires_at)
     });
     // Open connections stay up, so a restart is needed to force new handshakes.
-    fleet.restart(1);
+    fleet.restart_agent(1);
     fleet
         .node(2)
         .wait_logged("refused us: the certificate has expired");
     fleet.node(1).wait_logged("expired or is not valid yet");
     fleet.node(1).wait_logged("hafleet pki renew");
     // After a renewal the node reconnects without a restart.
-    pki(&fleet, &["renew", text(&identity)]).expect_code(0);
+    pki(&fleet, &["renew", path_str(&identity)]).expect_code(0);
     fleet.wait_formed();
 }
 
 #[test]
 #[ignore = "needs root"]
 fn revoked_nodes_and_users_stay_locked_out() {
-    let (fleet, _) = Fleet::serving();
-    fleet.authority().person("eve", "operator");
+    let (fleet, _) = Fleet::start_serving();
+    fleet.ca().issue_user("eve", "operator");
     let status_as_eve = |numbers: &[usize]| fleet.client_as("eve", numbers).run(&["status"]);
     status_as_eve(&[1]).expect_code(0);
-    pki(&fleet, &["revoke", "--node", "n9"]).expect_refusal(2, &["n9"]);
+    pki(&fleet, &["revoke", "--node", "n9"]).expect_failure(2, &["n9"]);
     pki(
         &fleet,
         &["revoke", "--node", "n3", "--person", "eve", "--publish"],
@@ -182,7 +182,7 @@ fn revoked_nodes_and_users_stay_locked_out() {
     let wait_rejected = |number: usize| {
         wait_until(
             "the node rejects the revoked user",
-            PATIENCE,
+            FLEET_TIMEOUT,
             || {
                 let rejected = status_as_eve(&[number]);
                 rejected.code == Some(3) && rejected.stderr.contains("has been revoked")
@@ -195,11 +195,11 @@ fn revoked_nodes_and_users_stay_locked_out() {
     fleet.wait_applied(&[1, 2], &second);
 
     // The revocation survives a restart of either side.
-    fleet.restart(3);
-    fleet.restart(1);
+    fleet.restart_agent(3);
+    fleet.restart_agent(1);
     wait_until(
         "the restarted agent has the revocation list",
-        PATIENCE,
+        FLEET_TIMEOUT,
         || {
             let rejected = status_as_eve(&[1]);
             assert_ne!(rejected.code, Some(0), "{rejected}");
@@ -209,20 +209,20 @@ fn revoked_nodes_and_users_stay_locked_out() {
     wait_dead(&fleet, &[2, 1], 3);
 
     // Neither an already published list nor a list from another root CA changes anything.
-    let list = fleet.authority().directory().join("revocations.pem");
+    let list = fleet.ca().directory().join("revocations.pem");
     let publish = |file: &Path| {
         fleet
             .client()
-            .run(&["pki", "publish-revocations", text(file)])
+            .run(&["pki", "publish-revocations", path_str(file)])
     };
     let repeated = publish(&list).expect_code(0);
     assert!(repeated.stdout.contains("already"), "{repeated}");
     pki(&fleet, &["revoke", "--serial", "0a1b"]).expect_code(0);
-    let args = ["pki", "publish-revocations", text(&list)];
-    let exit_code = Terminal::answered(&fleet.client(), &args, "holds for good: ", "n\n");
+    let args = ["pki", "publish-revocations", path_str(&list)];
+    let exit_code = Terminal::run_with_confirmation(&fleet.client(), &args, "holds for good: ", "n\n");
     assert_eq!(exit_code, Some(3));
     let root = fleet.scratch().directory("foreign");
-    let foreign_ca = hafleet_tests::authority::Authority::create("shop", root);
+    let foreign_ca = hafleet_tests::ca::TestCa::create("shop", root);
     let directory = foreign_ca.directory();
     let args = [
         "pki",
@@ -230,10 +230,10 @@ fn revoked_nodes_and_users_stay_locked_out() {
         "--serial",
         "01",
         "--authority",
-        text(&directory),
+        path_str(&directory),
     ];
     fleet.client().run(&args).expect_code(0);
-    publish(&directory.join("revocations.pem")).expect_refusal(2, &["not signed"]);
+    publish(&directory.join("revocations.pem")).expect_failure(2, &["not signed"]);
 }
 
 #[test]
@@ -243,7 +243,7 @@ fn roles_are_enforced_and_denials_are_audited() {
         .nodes(2)
         .settings(|settings| {
             let file = settings.home.join("audit.jsonl");
-            settings.parts.push(format!("[audit]\nfile = {file:?}\n"));
+            settings.extra_sections.push(format!("[audit]\nfile = {file:?}\n"));
         })
         .start();
     let paths = || {
@@ -252,27 +252,27 @@ fn roles_are_enforced_and_denials_are_audited() {
             methods.map(move |(method, required, _)| (format!("/{service}/{method}"), *required))
         })
     };
-    let node = fleet.node(1).settings().identity.clone();
+    let node = fleet.node(1).settings().identity_dir.clone();
     let callers = [
         (None, node),
         (
             Some(Role::Viewer),
-            fleet.authority().person("vic", "viewer"),
+            fleet.ca().issue_user("vic", "viewer"),
         ),
         (
             Some(Role::Operator),
-            fleet.authority().person("oda", "operator"),
+            fleet.ca().issue_user("oda", "operator"),
         ),
-        (Some(Role::Admin), fleet.authority().person("bob", "admin")),
+        (Some(Role::Admin), fleet.ca().issue_user("bob", "admin")),
     ];
     let mut denied = 0;
     for (role, identity) in callers {
-        let raw_client = Stranger::new(fleet.node(1), &identity);
+        let raw_client = RawPeer::new(fleet.node(1), &identity);
         for (path, required) in paths() {
             let is_allowed = match (required, role) {
-                (Needed::Anyone, _) | (Needed::Node | Needed::NodeOr(_), None) => true,
-                (Needed::Role(minimum) | Needed::NodeOr(minimum), Some(role)) => role >= minimum,
-                (Needed::Role(_), None) | (Needed::Node, Some(_)) | (Needed::NodeFor(_), _) => {
+                (AccessRule::Anyone, _) | (AccessRule::Node | AccessRule::NodeOrRole(_), None) => true,
+                (AccessRule::Role(minimum) | AccessRule::NodeOrRole(minimum), Some(role)) => role >= minimum,
+                (AccessRule::Role(_), None) | (AccessRule::Node, Some(_)) | (AccessRule::NodeOnBehalfOf(_), _) => {
                     false
                 }
             };
@@ -299,7 +299,7 @@ fn roles_are_enforced_and_denials_are_audited() {
         .expect("the fleet has a leader")
         .leader;
     let follower = if leader == fleet.node(1).id() { 2 } else { 1 };
-    let revision = fleet.apply_everywhere(follower, &fleet.spec("first"));
+    let revision = fleet.apply_and_wait(follower, &fleet.spec("first"));
     let audit: v1::ListAuditResponse = fleet
         .client()
         .run(&["audit", "--limit", "1000", "--output", "json"])
@@ -325,7 +325,7 @@ fn roles_are_enforced_and_denials_are_audited() {
         assert_eq!(record.via.is_empty(), !is_leader, "{record:?}");
     }
     let rejected = fleet.client_as("vic", &[1]).run(&["audit"]);
-    rejected.expect_refusal(3, &["operator"]);
+    rejected.expect_failure(3, &["operator"]);
     let file = fleet.node(2).settings().home.join("audit.jsonl");
     let lines = fs::read_to_string(file).expect("an audit log");
     assert!(lines.lines().count() >= denied, "{lines}");

@@ -6,19 +6,19 @@ use std::process::Command;
 
 use hafleet_api::v1::{self, audit_record};
 use hafleet_identity::JoinToken;
-use hafleet_tests::agent::Settings;
-use hafleet_tests::fleet::PATIENCE;
-use hafleet_tests::machine::hafleet;
-use hafleet_tests::stranger::Stranger;
-use hafleet_tests::{Client, Fleet, wait_until};
+use hafleet_tests::agent::AgentSettings;
+use hafleet_tests::fleet::FLEET_TIMEOUT;
+use hafleet_tests::host::hafleet_binary;
+use hafleet_tests::raw_peer::RawPeer;
+use hafleet_tests::{CliClient, Fleet, wait_until};
 use tonic::Code;
 
-use super::{certificate_of, pki, text, wait_dead};
+use super::{certificate_of, pki, path_str, wait_dead};
 
 /// Configures the agent with its own intermediate CA, which is valid for `valid_for`.
-fn with_issuer(settings: &mut Settings, valid_for: &str) {
-    let ca_directory = settings.identity.with_file_name("authority");
-    let output = Command::new(hafleet())
+fn add_intermediate_ca(settings: &mut AgentSettings, valid_for: &str) {
+    let ca_directory = settings.identity_dir.with_file_name("authority");
+    let output = Command::new(hafleet_binary())
         .args([
             "pki",
             "issuer",
@@ -30,34 +30,34 @@ fn with_issuer(settings: &mut Settings, valid_for: &str) {
         .arg("--authority")
         .arg(ca_directory)
         .arg("--out")
-        .arg(&settings.identity)
+        .arg(&settings.identity_dir)
         .output()
         .expect("hafleet runs");
     assert!(output.status.success(), "{output:?}");
-    settings.parts.push(format!(
+    settings.extra_sections.push(format!(
         "[issuer]\ncertificate = {:?}\nkey = {:?}\n",
-        settings.identity.join("issuer.pem"),
-        settings.identity.join("issuer-key.pem")
+        settings.identity_dir.join("issuer.pem"),
+        settings.identity_dir.join("issuer-key.pem")
     ));
 }
 
 /// Prepares four nodes and starts the first three. `n1` has a long-lived intermediate CA, and `n2` has one that expires
 /// soon.
-fn three_and_one_to_join() -> Fleet {
+fn fleet_with_pending_node() -> Fleet {
     let fleet = Fleet::builder()
         .nodes(4)
         .settings(|settings| match settings.id.as_str() {
-            "n1" => with_issuer(settings, "10d"),
-            "n2" => with_issuer(settings, "140s"),
+            "n1" => add_intermediate_ca(settings, "10d"),
+            "n2" => add_intermediate_ca(settings, "140s"),
             _ => {}
         })
         .prepare();
     (1..=3).for_each(|number| fleet.node(number).start_agent());
     wait_until(
         "three nodes form a fleet with two intermediate CAs",
-        PATIENCE,
+        FLEET_TIMEOUT,
         || {
-            fleet.client_of(3).status().is_ok_and(|status| {
+            fleet.client_for(3).status().is_ok_and(|status| {
                 let issuing_nodes = status
                     .nodes
                     .iter()
@@ -69,17 +69,17 @@ fn three_and_one_to_join() -> Fleet {
     fleet
 }
 
-fn token(fleet: &Fleet, args: &[&str]) -> String {
+fn create_token(fleet: &Fleet, args: &[&str]) -> String {
     let created = fleet
-        .client_of(3)
+        .client_for(3)
         .run(&[&["pki", "token", "create"], args].concat());
     created.expect_code(0).stdout.trim().to_owned()
 }
 
 /// Runs `hafleet pki join` in the namespace of node 4, and writes the identity to `out`.
-fn join(fleet: &Fleet, token: &str, out: &Path, args: &[&str]) -> hafleet_tests::Finished {
+fn join(fleet: &Fleet, token: &str, out: &Path, args: &[&str]) -> hafleet_tests::CommandOutput {
     let file = fleet.scratch().file("token", token);
-    let client = Client {
+    let client = CliClient {
         namespace: Some(fleet.node(4).namespace()),
         endpoints: Vec::new(),
         identity: None,
@@ -89,50 +89,50 @@ fn join(fleet: &Fleet, token: &str, out: &Path, args: &[&str]) -> hafleet_tests:
         "pki",
         "join",
         "--token-file",
-        text(&file),
+        path_str(&file),
         "--out",
-        text(out),
+        path_str(out),
     ];
     client.run(&[&base_args[..], args].concat())
 }
 
-fn out(fleet: &Fleet, name: &str) -> PathBuf {
+fn identity_dir(fleet: &Fleet, name: &str) -> PathBuf {
     fleet.scratch().directory("joined").join(name)
 }
 
 #[test]
 #[ignore = "needs root"]
 fn node_joins_with_a_token_and_renews_automatically() {
-    let mut fleet = three_and_one_to_join();
-    let token = token(&fleet, &["--node", "n4", "--issuer", "n2"]);
-    let identity = out(&fleet, "n4");
+    let mut fleet = fleet_with_pending_node();
+    let token = create_token(&fleet, &["--node", "n4", "--issuer", "n2"]);
+    let identity = identity_dir(&fleet, "n4");
     let joined = join(&fleet, &token, &identity, &[]).expect_code(0);
     assert!(joined.stdout.contains("node n4"), "{joined}");
     let serial = |path: &Path| {
         let pem = fs::read_to_string(path.join("cert.pem")).expect("a certificate");
-        let details = hafleet_identity::certificate::describe(&pem).expect("a certificate");
+        let details = hafleet_identity::certificate::parse_pem(&pem).expect("a certificate");
         details.serial.to_string()
     };
     let first_serial = serial(&identity);
     fleet
         .node_mut(4)
         .settings_mut()
-        .identity
+        .identity_dir
         .clone_from(&identity);
     fleet.node(4).start_agent();
     fleet.wait_formed();
-    fleet.apply_everywhere(4, &fleet.spec("joined"));
+    fleet.apply_and_wait(4, &fleet.spec("joined"));
     // n2's intermediate CA expires soon, and so does the certificate that it issued. The other CA issues a long-lived
     // replacement.
-    wait_until("the expiring certificate is renewed", PATIENCE, || {
+    wait_until("the expiring certificate is renewed", FLEET_TIMEOUT, || {
         let certificate = certificate_of(&fleet, 4);
         certificate.serial != first_serial && !certificate.ending && certificate.error.is_empty()
     });
     assert_ne!(serial(&identity), first_serial, "the renewed certificate is saved");
 
     // The token is single-use, and its secret is neither stored nor logged.
-    let reused = join(&fleet, &token, &out(&fleet, "again"), &[]);
-    reused.expect_refusal(3, &["used before, by node n4"]);
+    let reused = join(&fleet, &token, &identity_dir(&fleet, "again"), &[]);
+    reused.expect_failure(3, &["used before, by node n4"]);
     let secret = token.parse::<JoinToken>().expect("a token").secret;
     let home = &fleet.node(2).settings().home;
     let stored_tokens = fs::read_to_string(home.join("data").join("join-tokens.json")).expect("the token file is readable");
@@ -166,7 +166,7 @@ fn node_joins_with_a_token_and_renews_automatically() {
     assert!(is_audited("Join", &first_serial), "{audit:?}");
     assert!(is_audited("RenewCertificate", &last_serial), "{audit:?}");
     // A certificate that is far from expiry is not renewed, whoever requests it.
-    let raw_client = Stranger::new(fleet.node(4), &identity);
+    let raw_client = RawPeer::new(fleet.node(4), &identity);
     let early = raw_client.call(
         fleet.node(1),
         "/hafleet.v1.Admin/RenewCertificate",
@@ -176,24 +176,24 @@ fn node_joins_with_a_token_and_renews_automatically() {
     assert_eq!(early.code(), Code::FailedPrecondition, "{early:?}");
     assert!(early.message().contains("last third"), "{early:?}");
 
-    let old_token = self::token(&fleet, &["--node", "n4"]);
-    let ca_directory = fleet.authority().directory();
+    let old_token = self::create_token(&fleet, &["--node", "n4"]);
+    let ca_directory = fleet.ca().directory();
     let ledger = fs::read_to_string(ca_directory.join("issued.jsonl")).expect("a ledger");
-    fs::write(ca_directory.join("issued.jsonl"), without(&ledger, "/n4\"")).expect("a ledger");
-    pki(&fleet, &["revoke", "--node", "n4"]).expect_refusal(2, &["node n4", "--publish"]);
+    fs::write(ca_directory.join("issued.jsonl"), without_lines(&ledger, "/n4\"")).expect("a ledger");
+    pki(&fleet, &["revoke", "--node", "n4"]).expect_failure(2, &["node n4", "--publish"]);
     pki(&fleet, &["revoke", "--node", "n4", "--publish"]).expect_code(0);
     wait_dead(&fleet, &[1, 2, 3], 4);
     fleet
         .node(4)
         .wait_logged("refused us: the certificate has been revoked");
-    join(&fleet, &old_token, &out(&fleet, "refused"), &[])
-        .expect_refusal(3, &["revoked after the token was made"]);
+    join(&fleet, &old_token, &identity_dir(&fleet, "refused"), &[])
+        .expect_failure(3, &["revoked after the token was made"]);
     // Certificates issued after the revocation are valid immediately, and come with the revocation list.
-    let new_token = self::token(&fleet, &["--node", "n4"]);
-    let by_token = out(&fleet, "by-token");
+    let new_token = self::create_token(&fleet, &["--node", "n4"]);
+    let by_token = identity_dir(&fleet, "by-token");
     join(&fleet, &new_token, &by_token, &[]).expect_code(0);
     assert!(by_token.join("revocations.pem").exists());
-    let reissued = out(&fleet, "anew");
+    let reissued = identity_dir(&fleet, "anew");
     let address = fleet.node(4).address().to_string();
     let args = [
         "issue",
@@ -202,7 +202,7 @@ fn node_joins_with_a_token_and_renews_automatically() {
         "--address",
         &address,
         "--out",
-        text(&reissued),
+        path_str(&reissued),
     ];
     pki(&fleet, &args).expect_code(0);
     assert!(reissued.join("revocations.pem").exists());
@@ -213,7 +213,7 @@ fn node_joins_with_a_token_and_renews_automatically() {
 }
 
 /// Removes the lines of `text` that contain `needle`.
-fn without(text: &str, needle: &str) -> String {
+fn without_lines(text: &str, needle: &str) -> String {
     let lines = text.lines().filter(|line| !line.contains(needle));
     lines.map(|line| format!("{line}\n")).collect()
 }
@@ -221,13 +221,13 @@ fn without(text: &str, needle: &str) -> String {
 #[test]
 #[ignore = "needs root"]
 fn invalid_tokens_are_rejected_with_a_reason() {
-    let fleet = three_and_one_to_join();
-    let expired = token(&fleet, &["--node", "n4", "--for", "1s"]);
-    let valid = token(&fleet, &["--node", "n4"]);
-    let unnamed = token(&fleet, &[]);
+    let fleet = fleet_with_pending_node();
+    let expired = create_token(&fleet, &["--node", "n4", "--for", "1s"]);
+    let valid = create_token(&fleet, &["--node", "n4"]);
+    let unnamed = create_token(&fleet, &[]);
     let expect_rejection = |token: &str, args: &[&str], code: i32, message: &str| {
-        let out = out(&fleet, "refused");
-        join(&fleet, token, &out, args).expect_refusal(code, &[message]);
+        let out = identity_dir(&fleet, "refused");
+        join(&fleet, token, &out, args).expect_failure(code, &[message]);
         assert!(!out.join("cert.pem").exists());
     };
     expect_rejection("hafleet-join-1.x", &[], 2, "no join token");
@@ -249,45 +249,45 @@ fn invalid_tokens_are_rejected_with_a_reason() {
         token.fleet = hafleet_model::FleetName::new("other").expect("a name");
     });
     expect_rejection(&other_fleet, &[], 3, "another fleet");
-    let other_ca = change(&|token| token.authority = hafleet_model::Digest::of(b"other"));
+    let other_ca = change(&|token| token.root_ca_digest = hafleet_model::Digest::of(b"other"));
     expect_rejection(&other_ca, &[], 3, "another authority");
     let other_secret =
         change(&|token| token.secret = hafleet_model::secrets::Confidential::new("x"));
     expect_rejection(&other_secret, &[], 3, "does not know the token");
     let parse = |token: &str| token.parse::<JoinToken>().expect("a token");
-    wait_until("the token has expired", PATIENCE, || {
+    wait_until("the token has expired", FLEET_TIMEOUT, || {
         jiff::Timestamp::now() > parse(&expired).expires_at
     });
     expect_rejection(&expired, &[], 3, "the token expired at");
     let id = parse(&unnamed).id;
     fleet
-        .client_of(3)
+        .client_for(3)
         .run(&["pki", "token", "remove", &id])
         .expect_code(0);
     expect_rejection(&unnamed, &["--node", "n4"], 3, "does not know the token");
-    let removed_again = fleet.client_of(3).run(&["pki", "token", "remove", &id]);
-    removed_again.expect_refusal(1, &[&id]);
+    let removed_again = fleet.client_for(3).run(&["pki", "token", "remove", &id]);
+    removed_again.expect_failure(1, &[&id]);
 
     // Repeated failures rate-limit the source address, even for a valid token. That token still works afterwards.
-    wait_until("the source is rate-limited", PATIENCE, || {
-        let rejected = join(&fleet, &other_secret, &out(&fleet, "refused"), &[]);
+    wait_until("the source is rate-limited", FLEET_TIMEOUT, || {
+        let rejected = join(&fleet, &other_secret, &identity_dir(&fleet, "refused"), &[]);
         assert!(matches!(rejected.code, Some(1 | 3)), "{rejected}");
         rejected
             .stderr
             .contains("too many tokens that are not good have come from 10.77.0.14")
     });
-    let rejected = join(&fleet, &valid, &out(&fleet, "refused"), &[]);
-    rejected.expect_refusal(1, &["10 a minute", "try again"]);
-    wait_until("the rate limit has expired", PATIENCE, || {
-        let joined = join(&fleet, &valid, &out(&fleet, "n4"), &[]);
+    let rejected = join(&fleet, &valid, &identity_dir(&fleet, "refused"), &[]);
+    rejected.expect_failure(1, &["10 a minute", "try again"]);
+    wait_until("the rate limit has expired", FLEET_TIMEOUT, || {
+        let joined = join(&fleet, &valid, &identity_dir(&fleet, "n4"), &[]);
         joined.code == Some(0) || {
             assert!(joined.stderr.contains("too many tokens"), "{joined}");
             false
         }
     });
     for role in ["viewer", "operator"] {
-        fleet.authority().person(role, role);
+        fleet.ca().issue_user(role, role);
         let rejected = fleet.client_as(role, &[3]).run(&["pki", "token", "create"]);
-        rejected.expect_refusal(3, &["admin"]);
+        rejected.expect_failure(3, &["admin"]);
     }
 }

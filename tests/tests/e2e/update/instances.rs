@@ -4,12 +4,12 @@ use std::io::{Read as _, Write as _};
 use std::net::SocketAddr;
 use std::process::Command;
 
-use hafleet_tests::aws::{Fault, KEY, REGION};
+use hafleet_tests::aws::{AwsFault, ACCESS_KEY_ID, REGION};
 
-use super::{Desk, WEB, listen};
+use super::{UpdateFixture, WEB_GROUP_ARGS, listen};
 
 /// Returns an update command with no AWS credentials in its environment.
-fn keyless(fixture: &Desk, arguments: &[&str]) -> Command {
+fn command_without_credentials(fixture: &UpdateFixture, arguments: &[&str]) -> Command {
     let mut command = fixture.command(arguments);
     for name in ["AWS_ACCESS_KEY_ID", "AWS_SECRET_ACCESS_KEY"] {
         command.env_remove(name);
@@ -19,12 +19,12 @@ fn keyless(fixture: &Desk, arguments: &[&str]) -> Command {
 
 #[test]
 fn honours_group_region_key_and_format_options() {
-    let fixture = Desk::new();
-    let (web, api) = (fixture.cloud.add_group("web"), fixture.cloud.add_group("api"));
-    fixture.cloud.add(&web, &[]);
-    fixture.cloud.add(&api, &[]);
-    let remote_group = fixture.cloud.add_group_in("us-east-1", "web");
-    fixture.cloud.add_in("us-east-1", &remote_group, &[]);
+    let fixture = UpdateFixture::new();
+    let (web, api) = (fixture.cloud.add_security_group("web"), fixture.cloud.add_security_group("api"));
+    fixture.cloud.launch_instance(&web, &[]);
+    fixture.cloud.launch_instance(&api, &[]);
+    let remote_group = fixture.cloud.add_security_group_in("us-east-1", "web");
+    fixture.cloud.launch_instance_in("us-east-1", &remote_group, &[]);
     fixture.write_template(&[
         "http-response set-header web '{{ groups.web | length }}'",
         "http-response set-header zones '{{ instances | map(attribute=\"zone\") | join(\",\") }}'",
@@ -37,13 +37,13 @@ fn honours_group_region_key_and_format_options() {
         REGION,
         "us-east-1",
         "--access-key",
-        KEY,
+        ACCESS_KEY_ID,
         "--secret-key",
         "of somebody",
         "--format",
         "json",
     ];
-    let mut command = keyless(&fixture, &arguments);
+    let mut command = command_without_credentials(&fixture, &arguments);
     command.env_remove("AWS_REGION");
     let result = fixture.run(command).expect_code(0);
     assert!(result.stderr.contains("can be read by everyone"), "{result}");
@@ -56,17 +56,17 @@ fn honours_group_region_key_and_format_options() {
     assert_eq!(outcome["pid"], fixture.pid().unwrap());
     assert!(fixture.config().contains("us-east-1a"));
 
-    fixture.run(keyless(&fixture, &WEB))
-        .expect_refusal(3, &["refuses", "nothing was changed"]);
+    fixture.run(command_without_credentials(&fixture, &WEB_GROUP_ARGS))
+        .expect_failure(3, &["refuses", "nothing was changed"]);
 }
 
 #[test]
 fn queries_all_regions_by_default() {
-    let (fixture, _, local_instance) = Desk::with_one();
-    let group = fixture.cloud.add_group_in("us-east-1", "web");
-    let remote_instance = fixture.cloud.add_in("us-east-1", &group, &[]);
+    let (fixture, _, local_instance) = UpdateFixture::with_instance();
+    let group = fixture.cloud.add_security_group_in("us-east-1", "web");
+    let remote_instance = fixture.cloud.launch_instance_in("us-east-1", &group, &[]);
     let update = |arguments: &[&str]| {
-        let mut command = fixture.command(&[&WEB, arguments].concat());
+        let mut command = fixture.command(&[&WEB_GROUP_ARGS, arguments].concat());
         command.env_remove("AWS_REGION");
         fixture.run(command)
     };
@@ -75,28 +75,28 @@ fn queries_all_regions_by_default() {
     update(&["--region", REGION]).expect_code(0);
     fixture.expect_served(&[&local_instance]);
     // A region that the account's organization has disabled is skipped.
-    fixture.cloud.gate().set(Fault::AsiaDenied);
+    fixture.cloud.proxy().set_fault(AwsFault::AsiaDenied);
     let result = update(&[]).expect_code(0);
     assert!(result.stderr.contains("ap-south-1"), "{result}");
     fixture.expect_served(&[&local_instance, &remote_instance]);
-    fixture.cloud.mend();
+    fixture.cloud.clear_fault();
     update(&["--region", REGION]).expect_code(0);
 
     // Without permission to list regions, the fallback is the instance's own region, and this machine is not an
     // instance.
-    fixture.cloud.gate().set(Fault::RegionsDenied);
-    update(&[]).expect_refusal(2, &["AWS_REGION"]);
+    fixture.cloud.proxy().set_fault(AwsFault::RegionsDenied);
+    update(&[]).expect_failure(2, &["AWS_REGION"]);
     fixture.expect_served(&[&local_instance]);
 }
 
 #[test]
 fn region_that_supplied_servers_is_never_skipped() {
-    let (fixture, _, local_instance) = Desk::with_one();
-    let group = fixture.cloud.add_group_in("ap-south-1", "web");
-    let remote_instance = fixture.cloud.add_in("ap-south-1", &group, &[]);
-    let metadata = format!("http://{}", metadata());
+    let (fixture, _, local_instance) = UpdateFixture::with_instance();
+    let group = fixture.cloud.add_security_group_in("ap-south-1", "web");
+    let remote_instance = fixture.cloud.launch_instance_in("ap-south-1", &group, &[]);
+    let metadata = format!("http://{}", start_metadata_server());
     let update = |arguments: &[&str]| {
-        let mut command = fixture.command(&[&WEB, arguments].concat());
+        let mut command = fixture.command(&[&WEB_GROUP_ARGS, arguments].concat());
         command
             .env("AWS_EC2_METADATA_SERVICE_ENDPOINT", &metadata)
             .env_remove("AWS_EC2_METADATA_DISABLED")
@@ -104,9 +104,9 @@ fn region_that_supplied_servers_is_never_skipped() {
         fixture.run(command)
     };
     update(&[]).expect_code(0);
-    for fault in [Fault::RegionsDenied, Fault::AsiaDenied] {
-        fixture.cloud.gate().set(fault);
-        update(&[]).expect_refusal(3, &["ap-south-1", "nothing was changed", "--region"]);
+    for fault in [AwsFault::RegionsDenied, AwsFault::AsiaDenied] {
+        fixture.cloud.proxy().set_fault(fault);
+        update(&[]).expect_failure(3, &["ap-south-1", "nothing was changed", "--region"]);
         fixture.expect_served(&[&local_instance, &remote_instance]);
     }
     // Once the operator has dropped the region, it is skipped like any other that rejects the request.
@@ -116,9 +116,9 @@ fn region_that_supplied_servers_is_never_skipped() {
 }
 
 /// Starts a mock of the instance metadata and container credential endpoints, which matches requests by path suffix.
-fn metadata() -> SocketAddr {
+fn start_metadata_server() -> SocketAddr {
     let key = format!(
-        r#"{{"Code":"Success","Type":"AWS-HMAC","AccessKeyId":"{KEY}","SecretAccessKey":"s","Token":"t","Expiration":"2099-01-01T00:00:00Z","LastUpdated":"2026-01-01T00:00:00Z"}}"#
+        r#"{{"Code":"Success","Type":"AWS-HMAC","AccessKeyId":"{ACCESS_KEY_ID}","SecretAccessKey":"s","Token":"t","Expiration":"2099-01-01T00:00:00Z","LastUpdated":"2026-01-01T00:00:00Z"}}"#
     );
     let responses = [
         ("/latest/api/token", "token".to_owned()),
@@ -155,12 +155,12 @@ fn metadata() -> SocketAddr {
 
 #[test]
 fn uses_the_standard_aws_credential_and_region_chain() {
-    let (fixture, ..) = Desk::with_one();
-    let metadata = metadata();
-    let command = || keyless(&fixture, &WEB);
+    let (fixture, ..) = UpdateFixture::with_instance();
+    let metadata = start_metadata_server();
+    let command = || command_without_credentials(&fixture, &WEB_GROUP_ARGS);
     let profile = fixture.scratch.file(
         "credentials",
-        &format!("[shop]\naws_access_key_id = {KEY}\naws_secret_access_key = s\n"),
+        &format!("[shop]\naws_access_key_id = {ACCESS_KEY_ID}\naws_secret_access_key = s\n"),
     );
     let mut with_profile = command();
     with_profile
@@ -169,7 +169,7 @@ fn uses_the_standard_aws_credential_and_region_chain() {
     fixture.run(with_profile).expect_code(0);
 
     // An `aws login` session has to be exported by the `aws` command, for which a file stands in here.
-    let key = format!(r#"{{"Version": 1, "AccessKeyId": "{KEY}", "SecretAccessKey": "s"}}"#);
+    let key = format!(r#"{{"Version": 1, "AccessKeyId": "{ACCESS_KEY_ID}", "SecretAccessKey": "s"}}"#);
     let key = fixture.scratch.file("key.json", &key);
     let profiles = fixture.scratch.file(
         "config",
@@ -186,7 +186,7 @@ fn uses_the_standard_aws_credential_and_region_chain() {
             .env("AWS_PROFILE", name);
         fixture.run(command)
     };
-    as_profile("person").expect_refusal(3, &["aws login", "export-credentials --profile"]);
+    as_profile("person").expect_failure(3, &["aws login", "export-credentials --profile"]);
     as_profile("process").expect_code(0);
 
     let mut in_container = command();
@@ -201,8 +201,8 @@ fn uses_the_standard_aws_credential_and_region_chain() {
         .env_remove("AWS_EC2_METADATA_DISABLED")
         .env_remove("AWS_REGION");
     // Without permission to list regions, the instance's own region is used.
-    fixture.cloud.gate().set(Fault::RegionsDenied);
-    fixture.cloud.add(&fixture.cloud.add_group("api"), &[]);
+    fixture.cloud.proxy().set_fault(AwsFault::RegionsDenied);
+    fixture.cloud.launch_instance(&fixture.cloud.add_security_group("api"), &[]);
     on_instance.args(["--security-group", "api"]);
     let result = fixture.run(on_instance).expect_code(0);
     assert!(result.stderr.contains("ec2:DescribeRegions"), "{result}");
@@ -210,11 +210,11 @@ fn uses_the_standard_aws_credential_and_region_chain() {
 
 #[test]
 fn standby_instances_are_excluded_on_request() {
-    let fixture = Desk::new();
+    let fixture = UpdateFixture::new();
     let blue = fixture.cloud.add_auto_scaling_group("blue", 2);
-    fixture.cloud.set_aside("blue", &blue[0]);
+    fixture.cloud.enter_standby("blue", &blue[0]);
     fixture.update(&["--security-group", "blue"]).expect_code(0);
-    assert_eq!(fixture.cloud.gate().count("DescribeAutoScalingGroups"), 0);
+    assert_eq!(fixture.cloud.proxy().call_count("DescribeAutoScalingGroups"), 0);
     fixture.expect_served(&[&blue[0], &blue[1]]);
     fixture.update(&["--security-group", "blue", "--leave-out-standby"])
         .expect_code(0);

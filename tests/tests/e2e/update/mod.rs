@@ -13,31 +13,31 @@ use std::path::PathBuf;
 use std::process::{Command, Stdio};
 use std::time::Duration;
 
-use hafleet_tests::aws::{Cloud, Fault, KEY, REGION};
-use hafleet_tests::client::{Client, Finished};
-use hafleet_tests::machine::hafleet;
+use hafleet_tests::aws::{MockAws, AwsFault, ACCESS_KEY_ID, REGION};
+use hafleet_tests::client::{CliClient, CommandOutput};
+use hafleet_tests::host::hafleet_binary;
 use hafleet_tests::process::Process;
-use hafleet_tests::scratch::Scratch;
+use hafleet_tests::scratch::ScratchDir;
 use hafleet_tests::{wait_for, wait_until};
 use rustix::process::Signal;
 
-const LIMIT: Duration = Duration::from_secs(30);
+const WAIT_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// The arguments that select the instances of the security group `web`.
-const WEB: [&str; 2] = ["--security-group", "web"];
+const WEB_GROUP_ARGS: [&str; 2] = ["--security-group", "web"];
 
 /// A mock cloud and the files of a cron setup: a template, a haproxy.cfg and a PID file. Dropping it kills the HAProxy
 /// processes that use this configuration.
-struct Desk {
-    scratch: Scratch,
-    cloud: Cloud,
+struct UpdateFixture {
+    scratch: ScratchDir,
+    cloud: MockAws,
 }
 
-impl Desk {
+impl UpdateFixture {
     fn new() -> Self {
         let fixture = Self {
-            scratch: Scratch::new(),
-            cloud: Cloud::start(),
+            scratch: ScratchDir::new(),
+            cloud: MockAws::start(),
         };
         fixture.scratch.directory("etc");
         fixture.write_template(&[]);
@@ -45,10 +45,10 @@ impl Desk {
     }
 
     /// Creates a fixture with one instance in the group `web`. Also returns the IDs of the group and the instance.
-    fn with_one() -> (Self, String, String) {
+    fn with_instance() -> (Self, String, String) {
         let fixture = Self::new();
-        let web = fixture.cloud.add_group("web");
-        let instance = fixture.cloud.add(&web, &[]);
+        let web = fixture.cloud.add_security_group("web");
+        let instance = fixture.cloud.launch_instance(&web, &[]);
         (fixture, web, instance)
     }
 
@@ -77,14 +77,14 @@ frontend web
     }
 
     fn command(&self, arguments: &[&str]) -> Command {
-        let mut command = Command::new(hafleet());
+        let mut command = Command::new(hafleet_binary());
         command.arg("update").args(arguments);
         command.arg("--output").arg(self.path("haproxy.cfg"));
         command.arg("--template").arg(self.path("haproxy.j2"));
         command.arg("--pid").arg(self.path("haproxy.pid"));
         command
             .env("AWS_ENDPOINT_URL", self.cloud.endpoint())
-            .env("AWS_ACCESS_KEY_ID", KEY)
+            .env("AWS_ACCESS_KEY_ID", ACCESS_KEY_ID)
             .env("AWS_SECRET_ACCESS_KEY", "nobody checks it")
             .env("AWS_REGION", REGION)
             .env("AWS_EC2_METADATA_DISABLED", "true")
@@ -95,25 +95,25 @@ frontend web
         command
     }
 
-    fn run(&self, command: Command) -> Finished {
-        let client = Client {
+    fn run(&self, command: Command) -> CommandOutput {
+        let client = CliClient {
             namespace: None,
             endpoints: Vec::new(),
             identity: None,
             scratch: &self.scratch,
         };
-        client.finish(command)
+        client.run_command(command)
     }
 
-    fn update(&self, arguments: &[&str]) -> Finished {
+    fn update(&self, arguments: &[&str]) -> CommandOutput {
         self.run(self.command(arguments))
     }
 
     /// Asserts that an update exits with `code` and prints all `fragments` to stderr.
     #[track_caller]
-    fn refuses(&self, arguments: &[&str], code: i32, fragments: &[&str]) {
+    fn expect_failure(&self, arguments: &[&str], code: i32, fragments: &[&str]) {
         let failed = self.update(arguments).expect_code(code);
-        failed.expect_complaint(fragments);
+        failed.expect_stderr(fragments);
     }
 
     fn config(&self) -> String {
@@ -126,14 +126,14 @@ frontend web
     }
 
     /// Returns the instance IDs that HAProxy responds with.
-    fn served(&self) -> io::Result<Vec<String>> {
+    fn served_ids(&self) -> io::Result<Vec<String>> {
         let stream = UnixStream::connect(self.path("web.sock"))?;
-        stream.set_read_timeout(Some(LIMIT))?;
-        answered(stream)
+        stream.set_read_timeout(Some(WAIT_TIMEOUT))?;
+        request_ids(stream)
     }
 
     fn expect_served(&self, ids: &[&str]) {
-        assert_eq!(self.served().unwrap(), sorted(ids));
+        assert_eq!(self.served_ids().unwrap(), sorted(ids));
     }
 
     /// Returns the sorted names of the files in the configuration directory.
@@ -159,7 +159,7 @@ fn listen() -> TcpListener {
 }
 
 /// Sends a request on `stream`, and returns the instance IDs in the response.
-fn answered(mut stream: impl Read + Write) -> io::Result<Vec<String>> {
+fn request_ids(mut stream: impl Read + Write) -> io::Result<Vec<String>> {
     stream.write_all(b"GET / HTTP/1.0\r\n\r\n")?;
     let mut response = String::new();
     stream.read_to_string(&mut response)?;
@@ -167,7 +167,7 @@ fn answered(mut stream: impl Read + Write) -> io::Result<Vec<String>> {
     Ok(body.split_whitespace().skip(1).map(str::to_owned).collect())
 }
 
-impl Drop for Desk {
+impl Drop for UpdateFixture {
     fn drop(&mut self) {
         let config = self.path("haproxy.cfg");
         let entries = fs::read_dir("/proc").unwrap().flatten();
@@ -186,8 +186,8 @@ impl Drop for Desk {
 
 #[test]
 fn reloads_haproxy_only_when_instances_change() {
-    let (fixture, web, instance) = Desk::with_one();
-    let first = fixture.update(&WEB).expect_code(0);
+    let (fixture, web, instance) = UpdateFixture::with_instance();
+    let first = fixture.update(&WEB_GROUP_ARGS).expect_code(0);
     assert!(first.stdout.contains("HAProxy started"), "{first}");
     fixture.expect_served(&[&instance]);
     let (pid, inode) = (
@@ -195,17 +195,17 @@ fn reloads_haproxy_only_when_instances_change() {
         fs::metadata(fixture.path("haproxy.cfg")).unwrap().ino(),
     );
 
-    let unchanged = fixture.update(&WEB).expect_code(0);
+    let unchanged = fixture.update(&WEB_GROUP_ARGS).expect_code(0);
     assert_eq!((unchanged.stdout.as_str(), unchanged.stderr.as_str()), ("", ""));
     let metadata = fs::metadata(fixture.path("haproxy.cfg")).unwrap();
     assert_eq!((fixture.pid(), metadata.ino()), (Some(pid), inode));
 
-    let second_instance = fixture.cloud.add(&web, &[]);
-    let changed = fixture.update(&WEB).expect_code(0);
+    let second_instance = fixture.cloud.launch_instance(&web, &[]);
+    let changed = fixture.update(&WEB_GROUP_ARGS).expect_code(0);
     assert!(changed.stdout.contains("HAProxy reloaded"), "{changed}");
     fixture.expect_served(&[&instance, &second_instance]);
     assert_ne!(fixture.pid(), Some(pid));
-    wait_until("the old process exits", LIMIT, || {
+    wait_until("the old process exits", WAIT_TIMEOUT, || {
         Process::find(pid).is_none()
     });
     assert_eq!(
@@ -216,38 +216,38 @@ fn reloads_haproxy_only_when_instances_change() {
 
 #[test]
 fn failed_update_changes_nothing() {
-    let (fixture, web, instance) = Desk::with_one();
-    fixture.update(&WEB).expect_code(0);
+    let (fixture, web, instance) = UpdateFixture::with_instance();
+    fixture.update(&WEB_GROUP_ARGS).expect_code(0);
     let (before, pid) = (fixture.config(), fixture.pid());
     let expect_unchanged = || {
         assert_eq!((fixture.config(), fixture.pid()), (before.clone(), pid));
         fixture.expect_served(&[&instance]);
     };
 
-    fixture.cloud.add(&web, &[]);
+    fixture.cloud.launch_instance(&web, &[]);
     for (fault, code, message) in [
-        (Fault::Down, 4, "does not answer"),
-        (Fault::Throttled, 4, "RequestLimitExceeded"),
-        (Fault::Denied, 3, "UnauthorizedOperation"),
-        (Fault::OtherPage, 1, "no whole answer"),
+        (AwsFault::Down, 4, "does not answer"),
+        (AwsFault::Throttled, 4, "RequestLimitExceeded"),
+        (AwsFault::Denied, 3, "UnauthorizedOperation"),
+        (AwsFault::CaptivePortal, 1, "no whole answer"),
     ] {
-        fixture.cloud.gate().set(fault);
-        fixture.refuses(&WEB, code, &[message]);
+        fixture.cloud.proxy().set_fault(fault);
+        fixture.expect_failure(&WEB_GROUP_ARGS, code, &[message]);
         expect_unchanged();
     }
-    fixture.cloud.gate().set(Fault::Slow);
-    fixture.refuses(
+    fixture.cloud.proxy().set_fault(AwsFault::Hang);
+    fixture.expect_failure(
         &["--security-group", "web", "--timeout", "1s"],
         4,
         &["--timeout"],
     );
     expect_unchanged();
-    fixture.cloud.mend();
+    fixture.cloud.clear_fault();
 
     let empty_group = ["--security-group", "nobody"];
-    fixture.refuses(&empty_group, 3, &["nobody", "--allow-empty"]);
+    fixture.expect_failure(&empty_group, 3, &["nobody", "--allow-empty"]);
     expect_unchanged();
-    fixture.refuses(
+    fixture.expect_failure(
         &["--security-group", "web", "nobody"],
         3,
         &["no running instance was found in nobody"],
@@ -255,8 +255,8 @@ fn failed_update_changes_nothing() {
     expect_unchanged();
 
     fixture.write_template(&["nonsense of a line"]);
-    fixture.refuses(
-        &WEB,
+    fixture.expect_failure(
+        &WEB_GROUP_ARGS,
         2,
         &[
             "HAProxy refuses",
@@ -266,7 +266,7 @@ fn failed_update_changes_nothing() {
     );
     expect_unchanged();
     fixture.write_template(&["{{ instance.id }}"]);
-    fixture.refuses(&WEB, 2, &["haproxy.j2:9"]);
+    fixture.expect_failure(&WEB_GROUP_ARGS, 2, &["haproxy.j2:9"]);
     expect_unchanged();
     assert_eq!(
         fixture.files(),
@@ -281,7 +281,7 @@ fn failed_update_changes_nothing() {
 
 #[test]
 fn accepts_the_cron_scripts_arguments_and_template() {
-    let (fixture, _, instance) = Desk::with_one();
+    let (fixture, _, instance) = UpdateFixture::with_instance();
     let template = format!(
         "\
 defaults
@@ -307,8 +307,8 @@ backend servers
     let update = ["--security-group", "web", "--safe-mode", "--region", REGION];
     // The instance has only just been launched, so `--delay` excludes it.
     fixture.update(&[&update[..], &["--delay", "3600"]].concat())
-        .expect_refusal(3, &["no running instance"]);
-    wait_for("the instance is two seconds old", LIMIT, || {
+        .expect_failure(3, &["no running instance"]);
+    wait_for("the instance is two seconds old", WAIT_TIMEOUT, || {
         let result = fixture.update(&[&update[..], &["--delay", "2", "--sleep", "0"]].concat());
         match result.code {
             Some(0) => Ok(()),
@@ -320,8 +320,8 @@ backend servers
     assert!(fixture.config().contains(&server), "{}", fixture.config());
 
     fs::write(fixture.path("haproxy.j2"), "global\n<% import os %>\n").unwrap();
-    fixture.refuses(&update, 2, &["haproxy.j2:2", "Python is not run"]);
-    fixture.refuses(
+    fixture.expect_failure(&update, 2, &["haproxy.j2:2", "Python is not run"]);
+    fixture.expect_failure(
         &["--security-group", "web", "--eip", "192.0.2.1"],
         2,
         &["Elastic IPs"],
@@ -330,8 +330,8 @@ backend servers
 
 #[test]
 fn interval_mode_survives_faults_and_exits_on_sigterm() {
-    let (fixture, web, instance) = Desk::with_one();
-    fixture.cloud.break_down();
+    let (fixture, web, instance) = UpdateFixture::with_instance();
+    fixture.cloud.start_outage();
     let mut child = fixture
         .command(&["--security-group", "web", "--interval", "200ms"])
         .stdout(Stdio::null())
@@ -340,20 +340,20 @@ fn interval_mode_survives_faults_and_exits_on_sigterm() {
         .unwrap();
     let wait_served = |ids: &[&str]| {
         let ids = sorted(ids);
-        wait_for("HAProxy serves the expected instances", LIMIT, || match fixture.served() {
+        wait_for("HAProxy serves the expected instances", WAIT_TIMEOUT, || match fixture.served_ids() {
             Ok(served) if served == ids => Ok(()),
             other => Err(format!("{other:?}")),
         });
     };
-    fixture.cloud.mend();
+    fixture.cloud.clear_fault();
     wait_served(&[&instance]);
-    fixture.cloud.gate().set(Fault::Throttled);
-    let second_instance = fixture.cloud.add(&web, &[]);
-    fixture.cloud.mend();
+    fixture.cloud.proxy().set_fault(AwsFault::Throttled);
+    let second_instance = fixture.cloud.launch_instance(&web, &[]);
+    fixture.cloud.clear_fault();
     wait_served(&[&instance, &second_instance]);
     let process = Process::find(child.id()).unwrap();
     process.signal(Signal::TERM);
-    let status = wait_for("the command exits", LIMIT, || match child.try_wait().unwrap() {
+    let status = wait_for("the command exits", WAIT_TIMEOUT, || match child.try_wait().unwrap() {
         Some(status) => Ok(status),
         None => Err("still running"),
     });

@@ -8,30 +8,30 @@ use std::os::unix::fs::{MetadataExt as _, chown};
 use std::path::Path;
 use std::process::{Child, Command, Stdio};
 
-use hafleet_tests::aws::{Cloud, KEY, REGION};
-use hafleet_tests::machine::hafleet;
+use hafleet_tests::aws::{MockAws, ACCESS_KEY_ID, REGION};
+use hafleet_tests::host::hafleet_binary;
 use hafleet_tests::namespace::Namespace;
 use hafleet_tests::process::Process;
-use hafleet_tests::scratch::Scratch;
+use hafleet_tests::scratch::ScratchDir;
 use hafleet_tests::systemd::Systemd;
 use hafleet_tests::{wait_for, wait_until};
 use rustix::process::Signal;
 
-use super::{Desk, LIMIT, WEB, answered, listen};
+use super::{UpdateFixture, WAIT_TIMEOUT, WEB_GROUP_ARGS, request_ids, listen};
 
 #[test]
 fn failed_reload_is_retried() {
-    let (fixture, _, instance) = Desk::with_one();
+    let (fixture, _, instance) = UpdateFixture::with_instance();
     let bind = |address| format!("bind {address}");
     // With `-sf`, the old process releases its sockets, and cannot get Unix sockets back. This test therefore uses TCP.
     let address = listen().local_addr().unwrap();
     let expect_served = || {
         let stream = TcpStream::connect(address).unwrap();
-        stream.set_read_timeout(Some(LIMIT)).unwrap();
-        assert_eq!(answered(stream).unwrap(), [instance.as_str()]);
+        stream.set_read_timeout(Some(WAIT_TIMEOUT)).unwrap();
+        assert_eq!(request_ids(stream).unwrap(), [instance.as_str()]);
     };
     fixture.write_template(&[&bind(address)]);
-    fixture.update(&WEB).expect_code(0);
+    fixture.update(&WEB_GROUP_ARGS).expect_code(0);
     expect_served();
     let pid = fixture.pid();
 
@@ -39,16 +39,16 @@ fn failed_reload_is_retried() {
     let occupied_address = port_holder.local_addr().unwrap();
     fixture.write_template(&[&bind(address), &bind(occupied_address)]);
     for _ in 0..2 {
-        fixture.refuses(&WEB, 1, &["the next update tries again"]);
+        fixture.expect_failure(&WEB_GROUP_ARGS, 1, &["the next update tries again"]);
         assert!(fixture.config().contains(&bind(occupied_address)), "the configuration is written");
         expect_served();
     }
     assert!(Process::find(pid.unwrap()).is_some(), "the old process keeps running");
     drop(port_holder);
-    let retried = fixture.update(&WEB).expect_code(0);
+    let retried = fixture.update(&WEB_GROUP_ARGS).expect_code(0);
     assert!(retried.stdout.contains("HAProxy reloaded"), "{retried}");
     expect_served();
-    let unchanged = fixture.update(&WEB).expect_code(0);
+    let unchanged = fixture.update(&WEB_GROUP_ARGS).expect_code(0);
     assert_eq!(unchanged.stdout, "");
 }
 
@@ -61,10 +61,10 @@ fn with_environment_of(source: &Command, program: &OsStr) -> Command {
 }
 
 /// An HAProxy that runs in the foreground, as under a process supervisor.
-struct Watched(Child);
+struct SupervisedHaproxy(Child);
 
-impl Watched {
-    fn start(fixture: &Desk, mode: &str) -> Self {
+impl SupervisedHaproxy {
+    fn start(fixture: &UpdateFixture, mode: &str) -> Self {
         let child = Command::new("haproxy")
             .current_dir(fixture.path(""))
             .args([mode, "-f", "haproxy.cfg", "-p", "haproxy.pid"])
@@ -72,12 +72,12 @@ impl Watched {
             .stderr(Stdio::null())
             .spawn()
             .unwrap();
-        wait_for("HAProxy serves", LIMIT, || fixture.served().map(|_| ()));
+        wait_for("HAProxy serves", WAIT_TIMEOUT, || fixture.served_ids().map(|_| ()));
         Self(child)
     }
 }
 
-impl Drop for Watched {
+impl Drop for SupervisedHaproxy {
     fn drop(&mut self) {
         if let Some(process) = Process::find(self.0.id()) {
             process.signal(Signal::TERM);
@@ -88,26 +88,26 @@ impl Drop for Watched {
 
 #[test]
 fn master_is_reloaded_and_foreground_process_is_left_alone() {
-    let (fixture, web, instance) = Desk::with_one();
-    fixture.update(&WEB).expect_code(0);
+    let (fixture, web, instance) = UpdateFixture::with_instance();
+    fixture.update(&WEB_GROUP_ARGS).expect_code(0);
     // Keep the generated file, but replace the process with one that the command did not start.
     let daemon = Process::find(fixture.pid().unwrap()).unwrap();
     daemon.signal(Signal::KILL);
-    wait_until("the daemon exits", LIMIT, || Process::find(daemon.pid).is_none());
+    wait_until("the daemon exits", WAIT_TIMEOUT, || Process::find(daemon.pid).is_none());
     fs::remove_file(fixture.path("haproxy.pid")).unwrap();
 
-    let foreground = Watched::start(&fixture, "-db");
-    let second_instance = fixture.cloud.add(&web, &[]);
+    let foreground = SupervisedHaproxy::start(&fixture, "-db");
+    let second_instance = fixture.cloud.launch_instance(&web, &[]);
     let before = fixture.config();
-    fixture.refuses(&WEB, 3, &["in the foreground", "-W", "--servicename"]);
+    fixture.expect_failure(&WEB_GROUP_ARGS, 3, &["in the foreground", "-W", "--servicename"]);
     assert_eq!(fixture.config(), before, "nothing was written");
     drop(foreground);
     let _ = fs::remove_file(fixture.path("haproxy.pid"));
 
-    let master = Watched::start(&fixture, "-W");
+    let master = SupervisedHaproxy::start(&fixture, "-W");
     let master_pid = master.0.id();
-    for added in [None, Some(fixture.cloud.add(&web, &[]))] {
-        let result = fixture.update(&WEB).expect_code(0);
+    for added in [None, Some(fixture.cloud.launch_instance(&web, &[]))] {
+        let result = fixture.update(&WEB_GROUP_ARGS).expect_code(0);
         assert!(result.stdout.contains("HAProxy reloaded"), "{result}");
         if let Some(added) = &added {
             fixture.expect_served(&[&instance, &second_instance, added]);
@@ -122,17 +122,17 @@ fn master_is_reloaded_and_foreground_process_is_left_alone() {
     let [bind, occupied_bind] =
         [address, port_holder.local_addr().unwrap()].map(|address| format!("bind {address}"));
     fixture.write_template(&[&bind]);
-    fixture.update(&WEB).expect_code(0);
+    fixture.update(&WEB_GROUP_ARGS).expect_code(0);
     fixture.write_template(&[&bind, &occupied_bind]);
-    fixture.refuses(&WEB, 1, &["the next update tries again"]);
-    answered(TcpStream::connect(address).unwrap()).unwrap();
+    fixture.expect_failure(&WEB_GROUP_ARGS, 1, &["the next update tries again"]);
+    request_ids(TcpStream::connect(address).unwrap()).unwrap();
     drop(port_holder);
-    let result = fixture.update(&WEB).expect_code(0);
+    let result = fixture.update(&WEB_GROUP_ARGS).expect_code(0);
     assert!(result.stdout.contains("HAProxy reloaded"), "{result}");
 
     // An `--output` file that the master does not load is rejected.
-    let update = fixture.command(&WEB);
-    let mut command = with_environment_of(&update, hafleet().as_os_str());
+    let update = fixture.command(&WEB_GROUP_ARGS);
+    let mut command = with_environment_of(&update, hafleet_binary().as_os_str());
     let arguments: Vec<_> = update.get_args().map(ToOwned::to_owned).collect();
     let other_config = fixture.path("other.cfg");
     let swap = |argument: OsString| match argument == fixture.path("haproxy.cfg") {
@@ -141,30 +141,30 @@ fn master_is_reloaded_and_foreground_process_is_left_alone() {
     };
     command.args(arguments.into_iter().map(swap));
     fixture.run(command)
-        .expect_refusal(3, &["haproxy.cfg", "other.cfg", "--output"]);
+        .expect_failure(3, &["haproxy.cfg", "other.cfg", "--output"]);
     assert!(!other_config.exists());
 }
 
 #[test]
 #[ignore = "needs root"]
 fn preserves_ownership_and_bind_mounts() {
-    let (fixture, web, instance) = Desk::with_one();
-    fixture.update(&WEB).expect_code(0);
+    let (fixture, web, instance) = UpdateFixture::with_instance();
+    fixture.update(&WEB_GROUP_ARGS).expect_code(0);
     let config = fixture.path("haproxy.cfg");
     chown(&config, Some(61_990), Some(61_991)).unwrap();
     let owner = || {
         let metadata = fs::metadata(&config).unwrap();
         (metadata.uid(), metadata.gid())
     };
-    let second_instance = fixture.cloud.add(&web, &[]);
-    fixture.update(&WEB).expect_code(0);
+    let second_instance = fixture.cloud.launch_instance(&web, &[]);
+    fixture.update(&WEB_GROUP_ARGS).expect_code(0);
     fixture.expect_served(&[&instance, &second_instance]);
     assert_eq!(owner(), (61_990, 61_991));
 
     // A bind-mounted file, as in a container, cannot be replaced by a rename.
-    let third_instance = fixture.cloud.add(&web, &[]);
+    let third_instance = fixture.cloud.launch_instance(&web, &[]);
     let inode = fs::metadata(&config).unwrap().ino();
-    let update = fixture.command(&WEB);
+    let update = fixture.command(&WEB_GROUP_ARGS);
     let mut command = with_environment_of(&update, "unshare".as_ref());
     command
         .args([
@@ -192,7 +192,7 @@ fn systemd_service_is_reloaded_through_systemd() {
     if !unit.exists() {
         return;
     }
-    let (scratch, namespace) = (Scratch::new(), Namespace::new("update"));
+    let (scratch, namespace) = (ScratchDir::new(), Namespace::new("update"));
     let directory = scratch.directory("machine");
     let write = |name: &str, text: &str| {
         let path = directory.join("files").join(name);
@@ -213,16 +213,16 @@ fn systemd_service_is_reloaded_through_systemd() {
         "units/haproxy.service.d/log.conf",
         "[Service]\nBindReadOnlyPaths=\n",
     );
-    let cloud = namespace.run(Cloud::start);
-    namespace.run(|| cloud.add(&cloud.add_group("web"), &[]));
+    let cloud = namespace.run(MockAws::start);
+    namespace.run(|| cloud.launch_instance(&cloud.add_security_group("web"), &[]));
     let Some(systemd) = Systemd::boot(&namespace, &directory) else {
         return;
     };
-    systemd.order(&["start", "haproxy.service"]);
+    systemd.systemctl_checked(&["start", "haproxy.service"]);
     let update = |version: u32, extra_args: &[&str]| {
-        fs::write(systemd.file("/etc/haproxy/haproxy.j2"), template(version)).unwrap();
+        fs::write(systemd.host_path("/etc/haproxy/haproxy.j2"), template(version)).unwrap();
         let args = format!(
-            "AWS_ENDPOINT_URL={} AWS_ACCESS_KEY_ID={KEY} AWS_SECRET_ACCESS_KEY=s AWS_REGION={REGION} AWS_EC2_METADATA_DISABLED=true \
+            "AWS_ENDPOINT_URL={} AWS_ACCESS_KEY_ID={ACCESS_KEY_ID} AWS_SECRET_ACCESS_KEY=s AWS_REGION={REGION} AWS_EC2_METADATA_DISABLED=true \
              hafleet update --security-group web --template /etc/haproxy/haproxy.j2 --output /etc/haproxy/haproxy.cfg",
             cloud.endpoint()
         );
@@ -234,7 +234,7 @@ fn systemd_service_is_reloaded_through_systemd() {
             String::from_utf8_lossy(&printed).into_owned(),
         )
     };
-    let served = || namespace.run(|| answered(TcpStream::connect((Ipv4Addr::LOCALHOST, 8080))?));
+    let served = || namespace.run(|| request_ids(TcpStream::connect((Ipv4Addr::LOCALHOST, 8080))?));
     for (version, extra_args) in [(1, &[][..]), (2, &["--servicename", "haproxy"])] {
         let (code, printed) = update(version, extra_args);
         assert_eq!(code, Some(0), "{printed}");

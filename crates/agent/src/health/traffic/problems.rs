@@ -4,44 +4,44 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use hafleet_cluster::Member;
 use hafleet_model::Revision;
-use hafleet_model::report::{BackendPace, DataPlaneHealth, Unanswered};
+use hafleet_model::report::{BackendPerformance, DataPlaneHealth, ProxyFailures};
 use hafleet_query::{Level, Problem};
 use hafleet_rollout::Ratio;
 
-use crate::health::problems::{Scene, at, ids, named, problem};
+use crate::health::problems::{HealthSnapshot, timestamp_from_ms, node_ids, format_names, problem};
 
 /// The factor by which a node's failure rate or latency must exceed that of its peers.
-const TIMES: u64 = 3;
+const OUTLIER_FACTOR: u64 = 3;
 /// The fraction of unanswered requests that is critical. A page has about 20 resources, so most visitors notice it.
 const CRITICAL_UNANSWERED: f64 = 0.05;
 /// The fraction and number of 5xx responses that are critical. Applications have some errors of their own.
 const CRITICAL_ERRORS: (f64, u64) = (0.5, 20);
 
 /// Returns the problems with clients' requests.
-pub(in crate::health) fn judge(snapshot: &Scene<'_>) -> Vec<Problem> {
-    let outliers = worse(snapshot);
-    let mut problems = incidents(snapshot, &outliers);
-    problems.extend(outliers.iter().map(|outlier| outlier.told(snapshot)));
+pub(in crate::health) fn detect_problems(snapshot: &HealthSnapshot<'_>) -> Vec<Problem> {
+    let outliers = find_outliers(snapshot);
+    let mut problems = incident_problems(snapshot, &outliers);
+    problems.extend(outliers.iter().map(|outlier| outlier.to_problem(snapshot)));
     problems
 }
 
-fn serving<'a>(snapshot: &'a Scene<'_>) -> impl Iterator<Item = &'a Member> {
-    let balancers = snapshot.balancers();
+fn serving_nodes<'a>(snapshot: &'a HealthSnapshot<'_>) -> impl Iterator<Item = &'a Member> {
+    let balancers = snapshot.live_balancers();
     balancers.filter(|member| member.report.data_plane.health == DataPlaneHealth::Up)
 }
 
 /// One node's report of failures at a proxy.
 struct Incident<'a> {
     member: &'a Member,
-    failures: &'a Unanswered,
+    failures: &'a ProxyFailures,
     is_unanswered: bool,
 }
 
 /// Returns one problem for each failing proxy, unless `backend-down` or `lb-worse` already explains it.
-fn incidents(snapshot: &Scene<'_>, outliers: &[Worse<'_>]) -> Vec<Problem> {
+fn incident_problems(snapshot: &HealthSnapshot<'_>, outliers: &[Outlier<'_>]) -> Vec<Problem> {
     let mut down = BTreeSet::new();
     let mut proxies: BTreeMap<(bool, &str), Vec<Incident<'_>>> = BTreeMap::new();
-    for member in serving(snapshot) {
+    for member in serving_nodes(snapshot) {
         let backends = member.report.backends.worst.iter();
         down.extend(
             backends
@@ -65,7 +65,7 @@ fn incidents(snapshot: &Scene<'_>, outliers: &[Worse<'_>]) -> Vec<Problem> {
     proxies.retain(|&(is_frontend, name), incidents| {
         let is_outlier = |incident: &Incident<'_>| {
             let id = &incident.member.report.id;
-            (outliers.iter()).any(|entry| entry.member.report.id == *id && entry.pace.backend == name)
+            (outliers.iter()).any(|entry| entry.member.report.id == *id && entry.stats.backend == name)
         };
         is_frontend || !(down.contains(name) || incidents.iter().all(is_outlier))
     });
@@ -76,7 +76,7 @@ fn incidents(snapshot: &Scene<'_>, outliers: &[Worse<'_>]) -> Vec<Problem> {
 }
 
 fn describe(
-    snapshot: &Scene<'_>,
+    snapshot: &HealthSnapshot<'_>,
     (is_frontend, name): (bool, &str),
     incidents: &[Incident<'_>],
 ) -> Problem {
@@ -88,9 +88,9 @@ fn describe(
         };
     }
     let nodes: Vec<_> = incidents.iter().map(|incident| incident.member).collect();
-    let location = match nodes.len() == serving(snapshot).count() {
+    let location = match nodes.len() == serving_nodes(snapshot).count() {
         true => String::new(),
-        false => format!(" on {}", named(&ids(&nodes))),
+        false => format!(" on {}", format_names(&node_ids(&nodes))),
     };
     let is_unanswered = incidents.iter().any(|incident| incident.is_unanswered);
     let is_critical = match is_unanswered {
@@ -128,12 +128,12 @@ fn describe(
     };
     Problem {
         subject: name.to_owned(),
-        nodes: ids(&nodes),
+        nodes: node_ids(&nodes),
         since: incidents
             .iter()
             .map(|incident| incident.failures.since_ms)
             .min()
-            .and_then(at),
+            .and_then(timestamp_from_ms),
         cause,
         next,
         ..base
@@ -141,7 +141,7 @@ fn describe(
 }
 
 /// Suggests a rollback only while `change` is the newest revision. Otherwise it would undo later ones too.
-fn remedy(snapshot: &Scene<'_>, change: Revision) -> String {
+fn remedy(snapshot: &HealthSnapshot<'_>, change: Revision) -> String {
     let newest = snapshot.spec.filter(|spec| spec.stamp.revision == change);
     match newest.and_then(|spec| spec.parent) {
         Some(parent) => format!("hafleet rollback {} --wait 30s", parent.revision),
@@ -150,26 +150,26 @@ fn remedy(snapshot: &Scene<'_>, change: Revision) -> String {
 }
 
 /// A node with more failures or higher latency to a backend than its peers in the same minute.
-struct Worse<'a> {
+struct Outlier<'a> {
     member: &'a Member,
-    pace: &'a BackendPace,
+    stats: &'a BackendPerformance,
     /// The combined connection attempts of the peers.
-    others: Ratio,
+    peer_attempts: Ratio,
     /// The peers' highest mean response time, if latency is the reason.
-    time_ms: Option<u64>,
+    peer_latency_ms: Option<u64>,
 }
 
 /// Returns each outlier node with its worst backend. Only nodes with requests for the same backend are compared, which
 /// excludes idle and newly started nodes.
-fn worse<'a>(snapshot: &'a Scene<'_>) -> Vec<Worse<'a>> {
-    let mut backends: BTreeMap<&str, Vec<(&Member, &BackendPace)>> = BTreeMap::new();
-    for member in serving(snapshot).filter(|member| member.report.own_configuration.is_none()) {
+fn find_outliers<'a>(snapshot: &'a HealthSnapshot<'_>) -> Vec<Outlier<'a>> {
+    let mut backends: BTreeMap<&str, Vec<(&Member, &BackendPerformance)>> = BTreeMap::new();
+    for member in serving_nodes(snapshot).filter(|member| member.report.own_configuration.is_none()) {
         for stats in &member.report.paces {
             let reports = backends.entry(&stats.backend).or_default();
             reports.push((member, stats));
         }
     }
-    let mut outliers: BTreeMap<_, Worse<'_>> = BTreeMap::new();
+    let mut outliers: BTreeMap<_, Outlier<'_>> = BTreeMap::new();
     for reports in backends.values() {
         for &(member, stats) in reports {
             let id = &member.report.id;
@@ -178,7 +178,7 @@ fn worse<'a>(snapshot: &'a Scene<'_>) -> Vec<Worse<'a>> {
             let Some(outlier) = compare(member, stats, &peers) else {
                 continue;
             };
-            let worst = outliers.get(id).map(|worst| worst.pace.failed);
+            let worst = outliers.get(id).map(|worst| worst.stats.failed);
             if !snapshot.is_drained(&member.report) && worst.is_none_or(|worst| worst < stats.failed) {
                 outliers.insert(id, outlier);
             }
@@ -189,17 +189,17 @@ fn worse<'a>(snapshot: &'a Scene<'_>) -> Vec<Worse<'a>> {
 
 fn compare<'a>(
     member: &'a Member,
-    stats: &'a BackendPace,
-    peers: &[(&Member, &BackendPace)],
-) -> Option<Worse<'a>> {
+    stats: &'a BackendPerformance,
+    peers: &[(&Member, &BackendPerformance)],
+) -> Option<Outlier<'a>> {
     let mut peer_attempts = Ratio::default();
     for (_, peer) in peers {
-        peer_attempts += tries(peer);
+        peer_attempts += connection_attempts(peer);
     }
-    let attempts = tries(stats);
+    let attempts = connection_attempts(stats);
     let has_more_failures = stats.failing_since_ms.is_some()
         && attempts.is_worse_than(peer_attempts)
-        && attempts.fraction() >= TIMES as f64 * peer_attempts.fraction();
+        && attempts.fraction() >= OUTLIER_FACTOR as f64 * peer_attempts.fraction();
     // Latency is only comparable within a zone.
     let same_zone = peers.iter();
     let same_zone = same_zone.filter(|(peer, _)| peer.report.zone == member.report.zone);
@@ -210,43 +210,43 @@ fn compare<'a>(
         let min_ms = stats.times_ms.map_or(0, |(min_ms, _)| min_ms);
         min_ms
             >= max_ms
-                .saturating_mul(TIMES)
-                .max(max_ms.saturating_add(BackendPace::SLOW_MS))
+                .saturating_mul(OUTLIER_FACTOR)
+                .max(max_ms.saturating_add(BackendPerformance::SLOW_MS))
     });
-    (has_more_failures || time_ms.is_some()).then_some(Worse {
+    (has_more_failures || time_ms.is_some()).then_some(Outlier {
         member,
-        pace: stats,
-        others: peer_attempts,
-        time_ms: time_ms.filter(|_| !has_more_failures),
+        stats,
+        peer_attempts,
+        peer_latency_ms: time_ms.filter(|_| !has_more_failures),
     })
 }
 
-fn tries(stats: &BackendPace) -> Ratio {
+fn connection_attempts(stats: &BackendPerformance) -> Ratio {
     Ratio {
         all: stats.tries,
         failed: stats.failed,
     }
 }
 
-impl Worse<'_> {
-    fn told(&self, snapshot: &Scene<'_>) -> Problem {
-        let (id, backend) = (&self.member.report.id, &self.pace.backend);
-        let sentence = match self.time_ms {
+impl Outlier<'_> {
+    fn to_problem(&self, snapshot: &HealthSnapshot<'_>) -> Problem {
+        let (id, backend) = (&self.member.report.id, &self.stats.backend);
+        let sentence = match self.peer_latency_ms {
             Some(peer_ms) => {
-                let own_ms = self.pace.times_ms.map_or(0, |(min_ms, _)| min_ms);
+                let own_ms = self.stats.times_ms.map_or(0, |(min_ms, _)| min_ms);
                 format!(
                     "{id} has higher latency to {backend} than other nodes: {own_ms} ms versus {peer_ms} ms"
                 )
             }
             None => format!(
                 "{id} has more connection failures to {backend} than other nodes: {} versus {}",
-                percent(tries(self.pace)),
-                percent(self.others),
+                percent(connection_attempts(self.stats)),
+                percent(self.peer_attempts),
             ),
         };
         let clients = Ratio {
-            all: self.pace.requests,
-            failed: self.pace.unanswered,
+            all: self.stats.requests,
+            failed: self.stats.unanswered,
         };
         let (level, cause) = match clients.fraction() >= CRITICAL_UNANSWERED {
             true => (
@@ -259,13 +259,13 @@ impl Worse<'_> {
                     .to_owned(),
             ),
         };
-        let next = match serving(snapshot).count() {
+        let next = match serving_nodes(snapshot).count() {
             ..=1 => format!("hafleet node show {id}"),
             _ => format!("hafleet node drain {id}"),
         };
         Problem {
             nodes: vec![id.to_string()],
-            since: self.pace.failing_since_ms.and_then(at),
+            since: self.stats.failing_since_ms.and_then(timestamp_from_ms),
             cause,
             next,
             ..problem("lb-worse", level, sentence)

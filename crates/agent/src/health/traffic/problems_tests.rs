@@ -1,10 +1,10 @@
 use std::sync::Arc;
 
 use hafleet_cluster::machines::blank_report;
-use hafleet_cluster::{Liveness, Role, Standing, View};
+use hafleet_cluster::{Liveness, Role, LeadershipStatus, View};
 use hafleet_model::overrides::Overrides;
-use hafleet_model::report::{Answers, BackendTrouble, NodeReport};
-use hafleet_model::{Digest, DocumentKind, Header, NodeId, Stamp, Term};
+use hafleet_model::report::{TrafficFailures, DegradedBackend, NodeReport};
+use hafleet_model::{Digest, DocumentKind, Header, NodeId, RevisionId, Term};
 
 use super::*;
 
@@ -25,15 +25,15 @@ fn fleet(count: u8, adjust: impl Fn(u8, &mut NodeReport)) -> View {
             last_seen_ms: 0,
             is_self: number == 1,
             link: None,
-            lost: BTreeMap::new(),
+            conflict_digests: BTreeMap::new(),
             is_counted: true,
         }
     };
     View {
         members: (1..=count).map(member).collect(),
-        unmet_seeds: Vec::new(),
-        seeds_short: None,
-        leadership: Standing {
+        unreached_seeds: Vec::new(),
+        seed_shortfall: None,
+        leadership: LeadershipStatus {
             role: Role::Leader(Term(4)),
             leader: None,
             term: Term(4),
@@ -41,8 +41,8 @@ fn fleet(count: u8, adjust: impl Fn(u8, &mut NodeReport)) -> View {
     }
 }
 
-fn judged(view: &View) -> Vec<Problem> {
-    let stamp = |sequence| Stamp {
+fn detect(view: &View) -> Vec<Problem> {
+    let stamp = |sequence| RevisionId {
         revision: revision(sequence),
         digest: Digest::of(b"spec"),
     };
@@ -56,26 +56,26 @@ fn judged(view: &View) -> Vec<Problem> {
         origin: None,
         kept: Vec::new(),
     };
-    judge(&Scene {
+    detect_problems(&HealthSnapshot {
         view,
         overrides: &Overrides::default(),
         spec: Some(&spec),
-        changed: &|_, _| None,
-        lost: &[],
-        addresses: &[],
-        has_issuer: true,
+        find_change: &|_, _| None,
+        conflicts: &[],
+        vips: &[],
+        has_intermediate_ca: true,
         caller: None,
         now_ms: 0,
     })
 }
 
 fn sentences(view: &View) -> Vec<String> {
-    let problems = judged(view).into_iter();
+    let problems = detect(view).into_iter();
     problems.map(|problem| problem.sentence).collect()
 }
 
-fn unanswered(name: &str, is_frontend: bool, change: u64) -> Option<Answers> {
-    let incident = Unanswered {
+fn unanswered(name: &str, is_frontend: bool, change: u64) -> Option<TrafficFailures> {
+    let incident = ProxyFailures {
         name: name.into(),
         is_frontend,
         requests: 200,
@@ -83,7 +83,7 @@ fn unanswered(name: &str, is_frontend: bool, change: u64) -> Option<Answers> {
         since_ms: 5_000,
         change: Some(revision(change)),
     };
-    Some(Answers {
+    Some(TrafficFailures {
         watched: None,
         unanswered: vec![incident],
         failing: Vec::new(),
@@ -91,8 +91,8 @@ fn unanswered(name: &str, is_frontend: bool, change: u64) -> Option<Answers> {
 }
 
 /// Returns statistics for `site`: `failed` of 300 connection attempts, and mean times from `min_ms` to 20% above it.
-fn pace(failed: u64, min_ms: u64) -> Vec<BackendPace> {
-    vec![BackendPace {
+fn backend_stats(failed: u64, min_ms: u64) -> Vec<BackendPerformance> {
+    vec![BackendPerformance {
         backend: "site".into(),
         requests: 300,
         unanswered: 0,
@@ -106,7 +106,7 @@ fn pace(failed: u64, min_ms: u64) -> Vec<BackendPace> {
 #[test]
 fn unrouted_requests_name_the_change_and_suggest_rollback() {
     let view = fleet(3, |_, report| report.answers = unanswered("web", true, 33));
-    let problems = judged(&view);
+    let problems = detect(&view);
     assert_eq!(problems.len(), 1);
     let problem = &problems[0];
     assert_eq!(
@@ -118,7 +118,7 @@ fn unrouted_requests_name_the_change_and_suggest_rollback() {
     assert_eq!(problem.next, "hafleet rollback 4.31 --wait 30s");
     // A rollback would also undo the later revision.
     let view = fleet(3, |_, report| report.answers = unanswered("web", true, 32));
-    assert_eq!(judged(&view)[0].next, "hafleet spec diff 4.32");
+    assert_eq!(detect(&view)[0].next, "hafleet spec diff 4.32");
 }
 
 #[test]
@@ -130,7 +130,7 @@ fn server_errors_are_critical_from_50_percent() {
             answers.failing[0].unanswered = failed;
             report.answers = Some(answers);
         });
-        let problems = judged(&view);
+        let problems = detect(&view);
         assert_eq!(problems.len(), 1);
         assert_eq!(
             (problems[0].id.as_str(), problems[0].level),
@@ -144,7 +144,7 @@ fn down_backend_is_not_reported_twice() {
     let view = |is_down| {
         fleet(2, move |number, report| {
             report.answers = unanswered("site", false, 33);
-            let failure = BackendTrouble {
+            let failure = DegradedBackend {
                 backend: "site".into(),
                 is_down,
                 up: 0,
@@ -156,15 +156,15 @@ fn down_backend_is_not_reported_twice() {
             report.backends.worst = vec![failure; usize::from(number == 1)];
         })
     };
-    assert_eq!(judged(&view(false)).len(), 1);
-    assert_eq!(judged(&view(true)), []);
+    assert_eq!(detect(&view(false)).len(), 1);
+    assert_eq!(detect(&view(true)), []);
 }
 
 #[test]
 fn node_with_more_failures_than_peers_is_reported() {
     let with_failures = |failed: [u64; 3]| {
         sentences(&fleet(3, move |number, report| {
-            report.paces = pace(failed[usize::from(number) - 1], 20);
+            report.paces = backend_stats(failed[usize::from(number) - 1], 20);
         }))
     };
     assert_eq!(
@@ -175,10 +175,10 @@ fn node_with_more_failures_than_peers_is_reported() {
     assert_eq!(with_failures([90, 100, 110]), Vec::<String>::new());
     assert_eq!(with_failures([0, 0, 9]), Vec::<String>::new());
     let alone = fleet(2, |number, report| {
-        report.paces = pace(90, 20);
+        report.paces = backend_stats(90, 20);
         report.paces.truncate(usize::from(number == 1));
     });
-    assert_eq!(judged(&alone), []);
+    assert_eq!(detect(&alone), []);
 }
 
 #[test]
@@ -186,7 +186,7 @@ fn latency_is_compared_within_a_zone() {
     let slow = |zone: &'static str| {
         sentences(&fleet(3, move |number, report| {
             let is_slow = number == 3;
-            report.paces = pace(0, if is_slow { 300 } else { 20 });
+            report.paces = backend_stats(0, if is_slow { 300 } else { 20 });
             report.zone = is_slow.then(|| zone.into()).or(Some("a".into()));
         }))
     };

@@ -2,13 +2,13 @@
 
 use std::fmt::Write as _;
 
-use super::metrics::{Figures, Key, Subject};
+use super::metrics::{MetricBatch, Key, Subject};
 use crate::config::{StatsdConfig, StatsdFormat};
 
 /// The largest payload that common receivers accept and that networks carry without fragmentation.
 const MAX_DATAGRAM: usize = 1_432;
 
-pub(super) fn datagrams(config: &StatsdConfig, node: &str, batch: &Figures) -> Vec<String> {
+pub(super) fn datagrams(config: &StatsdConfig, node: &str, batch: &MetricBatch) -> Vec<String> {
     let gauges = batch.gauges.iter().map(|metric| (metric, 'g'));
     let counters = batch.counters.iter().map(|metric| (metric, 'c'));
     let mut datagrams: Vec<String> = Vec::new();
@@ -31,13 +31,13 @@ pub(super) fn datagrams(config: &StatsdConfig, node: &str, batch: &Figures) -> V
 /// Formats a StatsD line, which has the subject in the metric name.
 fn plain_line(config: &StatsdConfig, node: &str, key: &Key, value: u64, kind: char) -> String {
     let (subject, name) = key;
-    let (prefix, node) = (plain(&config.prefix, true), plain(node, false));
+    let (prefix, node) = (sanitize(&config.prefix, true), sanitize(node, false));
     let scope = match subject {
         Subject::Process => String::new(),
-        Subject::Frontend(frontend) => format!(".frontend.{}", plain(frontend, false)),
-        Subject::Backend(backend) => format!(".backend.{}", plain(backend, false)),
+        Subject::Frontend(frontend) => format!(".frontend.{}", sanitize(frontend, false)),
+        Subject::Backend(backend) => format!(".backend.{}", sanitize(backend, false)),
         Subject::Server { backend, name } => {
-            format!(".server.{}.{}", plain(backend, false), plain(name, false))
+            format!(".server.{}.{}", sanitize(backend, false), sanitize(name, false))
         }
     };
     format!("{prefix}.{node}{scope}.{name}:{value}|{kind}")
@@ -49,25 +49,25 @@ fn tagged_line(config: &StatsdConfig, node: &str, key: &Key, value: u64, kind: c
     let (scope, tags) = match subject {
         Subject::Process => ("", String::new()),
         Subject::Frontend(frontend) => {
-            (".frontend", format!(",frontend:{}", plain(frontend, true)))
+            (".frontend", format!(",frontend:{}", sanitize(frontend, true)))
         }
-        Subject::Backend(backend) => (".backend", format!(",backend:{}", plain(backend, true))),
+        Subject::Backend(backend) => (".backend", format!(",backend:{}", sanitize(backend, true))),
         Subject::Server { backend, name } => {
-            let (backend, name) = (plain(backend, true), plain(name, true));
+            let (backend, name) = (sanitize(backend, true), sanitize(name, true));
             (".server", format!(",backend:{backend},name:{name}"))
         }
     };
-    let (prefix, node) = (plain(&config.prefix, true), plain(node, true));
+    let (prefix, node) = (sanitize(&config.prefix, true), sanitize(node, true));
     let mut line = format!("{prefix}{scope}.{name}:{value}|{kind}|#node:{node}{tags}");
     for (tag, value) in &config.tags {
         // Writing to a `String` cannot fail.
-        let _ = write!(line, ",{}:{}", plain(tag, false), plain(value, true));
+        let _ = write!(line, ",{}:{}", sanitize(tag, false), sanitize(value, true));
     }
     line
 }
 
 /// Replaces unsafe characters with `_`. In a StatsD name, a dot would add a hierarchy level.
-fn plain(text: &str, allow_dots: bool) -> String {
+fn sanitize(text: &str, allow_dots: bool) -> String {
     let is_safe =
         |c: char| c.is_ascii_alphanumeric() || "-_".contains(c) || (allow_dots && c == '.');
     text.chars()
@@ -82,7 +82,7 @@ mod tests {
 
     use super::*;
 
-    fn sent(format: StatsdFormat, batch: &Figures) -> Vec<String> {
+    fn encode(format: StatsdFormat, batch: &MetricBatch) -> Vec<String> {
         let config = StatsdConfig {
             receivers: Vec::new(),
             format,
@@ -105,18 +105,18 @@ mod tests {
 
     #[test]
     fn subject_is_encoded_in_name_or_tags() {
-        let batch = Figures {
+        let batch = MetricBatch {
             gauges: [up("web1.example.com")].into(),
             counters: [((Subject::Frontend("web".into()), "sessions"), 40)].into(),
         };
         assert_eq!(
-            sent(StatsdFormat::Statsd, &batch),
+            encode(StatsdFormat::Statsd, &batch),
             [
                 "hafleet.lb1.server.app.web1_example_com.up:1|g\nhafleet.lb1.frontend.web.sessions:40|c"
             ]
         );
         assert_eq!(
-            sent(StatsdFormat::Dogstatsd, &batch),
+            encode(StatsdFormat::Dogstatsd, &batch),
             [
                 "hafleet.server.up:1|g|#node:lb1,backend:app,name:web1.example.com,env:a_b\n\
               hafleet.frontend.sessions:40|c|#node:lb1,frontend:web,env:a_b"
@@ -127,11 +127,11 @@ mod tests {
     #[test]
     fn large_batch_is_split_into_datagrams() {
         let gauges = (100..300).map(|number| up(&format!("server{number}")));
-        let batch = Figures {
+        let batch = MetricBatch {
             gauges: gauges.collect(),
-            ..Figures::default()
+            ..MetricBatch::default()
         };
-        let datagrams = sent(StatsdFormat::Statsd, &batch);
+        let datagrams = encode(StatsdFormat::Statsd, &batch);
         assert_eq!(datagrams.len(), 6);
         assert_eq!(datagrams.join("\n").lines().count(), 200);
     }

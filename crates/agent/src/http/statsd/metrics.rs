@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant};
 
-use hafleet_haproxy::ProcessWords;
+use hafleet_haproxy::RawStats;
 use hafleet_query::{ProcessInfo, Row, RowKind, ServerState, Statistics, statistics};
 
 /// The HAProxy object that a metric describes.
@@ -20,7 +20,7 @@ pub(super) type Key = (Subject, &'static str);
 
 /// The metrics of one interval.
 #[derive(Debug, Default, PartialEq, Eq)]
-pub(super) struct Figures {
+pub(super) struct MetricBatch {
     pub(super) gauges: BTreeMap<Key, u64>,
     /// The increase of each counter since the last interval. Unchanged counters are omitted.
     pub(super) counters: BTreeMap<Key, u64>,
@@ -29,15 +29,15 @@ pub(super) struct Figures {
 /// The previous counter values, by PID. After a reload, the new process starts at zero while the old process keeps
 /// counting.
 #[derive(Debug)]
-pub(super) struct Counted {
-    begun: Instant,
+pub(super) struct CounterTracker {
+    started_at: Instant,
     /// The node's client totals in the last interval.
-    clients: statistics::Figures,
+    clients: statistics::TrafficTotals,
     totals: BTreeMap<u64, BTreeMap<Key, u64>>,
 }
 
 /// The gauges that are summed over processes, with their `show stat` columns.
-const AMOUNTS: [(&str, &str); 2] = [("current_sessions", "scur"), ("queue", "qcur")];
+const SUMMED_GAUGES: [(&str, &str); 2] = [("current_sessions", "scur"), ("queue", "qcur")];
 
 const COUNTERS: [(&str, &str); 7] = [
     ("sessions", "stot"),
@@ -49,28 +49,28 @@ const COUNTERS: [(&str, &str); 7] = [
     ("responses_5xx", "hrsp_5xx"),
 ];
 
-impl Counted {
+impl CounterTracker {
     pub(super) fn new() -> Self {
         Self {
-            begun: Instant::now(),
-            clients: statistics::Figures::default(),
+            started_at: Instant::now(),
+            clients: statistics::TrafficTotals::default(),
             totals: BTreeMap::new(),
         }
     }
 
     /// Returns the metrics of the `serving` and `old` processes, together with the node's `clients` totals. Returns
     /// `None` if the serving process's output cannot be parsed.
-    pub(super) fn round(
+    pub(super) fn next_batch(
         &mut self,
-        clients: statistics::Figures,
-        serving: &ProcessWords,
-        old: &[ProcessWords],
-    ) -> Option<Figures> {
-        let mut batch = Figures::default();
+        clients: statistics::TrafficTotals,
+        serving: &RawStats,
+        old: &[RawStats],
+    ) -> Option<MetricBatch> {
+        let mut batch = MetricBatch::default();
         let mut pids = BTreeSet::new();
-        self.process(serving, &mut pids, &mut batch)?;
+        self.add_process(serving, &mut pids, &mut batch)?;
         for output in old {
-            self.process(output, &mut pids, &mut batch);
+            self.add_process(output, &mut pids, &mut batch);
         }
         self.totals.retain(|process, _| pids.contains(process));
         let key = |name| (Subject::Process, name);
@@ -87,11 +87,11 @@ impl Counted {
 
     /// Adds the metrics of one process. The first process added to `pids` is the serving process. If it was replaced
     /// between the queries, it appears again as an old process, and only its counters are updated.
-    fn process(
+    fn add_process(
         &mut self,
-        output: &ProcessWords,
+        output: &RawStats,
         pids: &mut BTreeSet<u64>,
-        batch: &mut Figures,
+        batch: &mut MetricBatch,
     ) -> Option<()> {
         let info = ProcessInfo::parse(&output.info);
         let statistics = Statistics::parse(&output.stat).ok()?;
@@ -100,7 +100,7 @@ impl Counted {
         let is_new = pids.insert(id);
         let uptime = Duration::from_secs(info.number("Uptime_sec").unwrap_or_default());
         // If the process predates this agent, the previous agent has already sent its counts.
-        let was_reported = !self.totals.contains_key(&id) && uptime > self.begun.elapsed();
+        let was_reported = !self.totals.contains_key(&id) && uptime > self.started_at.elapsed();
         let previous = self.totals.entry(id).or_default();
         let mut count = |subject: &Subject, name, total: u64| {
             let key = (subject.clone(), name);
@@ -120,17 +120,17 @@ impl Counted {
             gauge(&Subject::Process, "cum_connections", connections);
         }
         for row in statistics.rows() {
-            let Some(subject) = Subject::of(row) else {
+            let Some(subject) = Subject::from_row(row) else {
                 continue;
             };
-            for (name, column) in AMOUNTS {
+            for (name, column) in SUMMED_GAUGES {
                 if let Some(value) = row.number(column) {
                     gauge(&subject, name, value);
                 }
             }
             match row.kind() {
                 RowKind::Server if is_serving => {
-                    let state = ServerState::of(row);
+                    let state = ServerState::from_row(row);
                     gauge(&subject, "up", u64::from(state == ServerState::Up));
                 }
                 RowKind::Backend if is_serving => {
@@ -151,7 +151,7 @@ impl Counted {
 }
 
 impl Subject {
-    fn of(row: Row<'_>) -> Option<Self> {
+    fn from_row(row: Row<'_>) -> Option<Self> {
         let proxy = row.proxy().to_owned();
         match row.kind() {
             RowKind::Frontend => Some(Self::Frontend(proxy)),
@@ -169,8 +169,8 @@ impl Subject {
 mod tests {
     use super::*;
 
-    fn words(process: u32, uptime: u32, sessions: u32) -> ProcessWords {
-        ProcessWords {
+    fn process_output(process: u32, uptime: u32, sessions: u32) -> RawStats {
+        RawStats {
             stat: format!(
                 "# pxname,svname,scur,stot,act,status,weight,type,\n\
                  web,FRONTEND,3,{sessions},,OPEN,,0,\napp,s1,1,20,,UP,1,2,\napp,BACKEND,1,20,1,UP,1,1,\n"
@@ -179,30 +179,30 @@ mod tests {
         }
     }
 
-    fn sessions(batch: &Figures) -> Option<u64> {
+    fn sessions(batch: &MetricBatch) -> Option<u64> {
         let web = (Subject::Frontend("web".into()), "sessions");
         batch.counters.get(&web).copied()
     }
 
-    fn clients(connections: u64, errors: u64) -> statistics::Figures {
-        statistics::Figures {
+    fn clients(connections: u64, errors: u64) -> statistics::TrafficTotals {
+        statistics::TrafficTotals {
             connections,
             errors,
-            ..statistics::Figures::default()
+            ..statistics::TrafficTotals::default()
         }
     }
 
     #[test]
     fn old_and_new_processes_count_across_reload() {
-        let mut tracker = Counted::new();
-        let mut round = |serving, old: &[_]| tracker.round(clients(6, 2), &serving, old).unwrap();
-        let first = round(words(7, 0, 40), &[]);
+        let mut tracker = CounterTracker::new();
+        let mut round = |serving, old: &[_]| tracker.next_batch(clients(6, 2), &serving, old).unwrap();
+        let first = round(process_output(7, 0, 40), &[]);
         assert_eq!(sessions(&first), Some(40));
         assert_eq!(first.counters[&(Subject::Process, "errors")], 2);
-        let same = round(words(7, 0, 40), &[]);
+        let same = round(process_output(7, 0, 40), &[]);
         assert_eq!((sessions(&same), same.counters.len()), (None, 0));
         // Process 8 is serving, and process 7 is draining.
-        let both = round(words(8, 0, 5), &[words(7, 1, 42)]);
+        let both = round(process_output(8, 0, 5), &[process_output(7, 1, 42)]);
         assert_eq!(sessions(&both), Some(7));
         let connections = (Subject::Process, "current_connections");
         assert_eq!(both.gauges[&connections], 6);
@@ -211,18 +211,18 @@ mod tests {
             name: "s1".into(),
         };
         assert_eq!(both.gauges[&(up, "up")], 1);
-        let later = round(words(8, 0, 6), &[]);
+        let later = round(process_output(8, 0, 6), &[]);
         assert_eq!(sessions(&later), Some(1));
         assert_eq!(tracker.totals.len(), 1);
     }
 
     #[test]
     fn counts_from_before_agent_start_are_not_resent() {
-        let mut tracker = Counted::new();
-        let mut round = |serving| tracker.round(clients(0, 0), &serving, &[]).unwrap();
-        let first = round(words(7, 3_600, 1_000_000));
+        let mut tracker = CounterTracker::new();
+        let mut round = |serving| tracker.next_batch(clients(0, 0), &serving, &[]).unwrap();
+        let first = round(process_output(7, 3_600, 1_000_000));
         assert_eq!(sessions(&first), None);
-        let next = round(words(7, 3_610, 1_000_003));
+        let next = round(process_output(7, 3_610, 1_000_003));
         assert_eq!(sessions(&next), Some(3));
     }
 }

@@ -9,22 +9,22 @@ use std::net::SocketAddr;
 use std::time::Duration;
 
 use hafleet_dataplane::LocalNode;
-use hafleet_kit::occupy;
+use hafleet_kit::block_in_place;
 use hafleet_query::RowKind;
-use hafleet_state::{Activation, Outcome, Pace, Reconcile};
+use hafleet_state::{Activation, Outcome, Schedule, Reconcile};
 use tokio::net::{UdpSocket, lookup_host};
 use tokio::time::timeout;
 
 use crate::config::StatsdConfig;
-use metrics::Counted;
+use metrics::CounterTracker;
 
 /// The timeout for resolving one receiver and sending to it.
-const DEADLINE: Duration = Duration::from_secs(2);
+const SEND_TIMEOUT: Duration = Duration::from_secs(2);
 
 pub(crate) struct StatsdLoop {
     config: StatsdConfig,
     local: LocalNode,
-    counted: Counted,
+    tracker: CounterTracker,
 }
 
 impl StatsdLoop {
@@ -33,27 +33,27 @@ impl StatsdLoop {
         Self {
             config,
             local,
-            counted: Counted::new(),
+            tracker: CounterTracker::new(),
         }
     }
 
-    pub(crate) fn pace(&self) -> Pace {
+    pub(crate) fn pace(&self) -> Schedule {
         let interval = self.config.interval.duration();
-        Pace {
+        Schedule {
             interval,
-            first_pause: interval,
-            longest_pause: interval * 6,
+            initial_backoff: interval,
+            max_backoff: interval * 6,
         }
     }
 
-    async fn read(&mut self) -> Option<Vec<String>> {
+    async fn collect(&mut self) -> Option<Vec<String>> {
         let kinds = [RowKind::Frontend, RowKind::Backend, RowKind::Server];
         let mask = kinds.iter().map(|kind| kind.mask()).sum();
         let inspector = &self.local.renderer.inspector;
-        let clients = self.local.figures().await.ok()?.all;
-        let serving = inspector.words(mask, true).await.ok()??;
-        let old = inspector.words_of_old_processes().await;
-        let batch = occupy(|| self.counted.round(clients, &serving, &old))?;
+        let clients = self.local.traffic().await.ok()?.total;
+        let serving = inspector.raw_stats(mask, true).await.ok()??;
+        let old = inspector.old_process_stats().await;
+        let batch = block_in_place(|| self.tracker.next_batch(clients, &serving, &old))?;
         let node = self.local.fleet.node.as_str();
         Some(lines::datagrams(&self.config, node, &batch))
     }
@@ -61,7 +61,7 @@ impl StatsdLoop {
     async fn send(&self, datagrams: &[String]) -> Result<(), String> {
         let mut errors = Vec::new();
         for receiver in &self.config.receivers {
-            let result = timeout(DEADLINE, send(receiver, datagrams)).await;
+            let result = timeout(SEND_TIMEOUT, send(receiver, datagrams)).await;
             let result = result.unwrap_or_else(|_| Err("timed out".to_owned()));
             if let Err(error) = result {
                 errors.push(format!("{receiver}: {error}"));
@@ -94,15 +94,15 @@ impl Reconcile for StatsdLoop {
     const NAME: &'static str = "statsd";
 
     async fn reconcile(&mut self, _: Activation) -> Outcome {
-        let Some(datagrams) = self.read().await else {
-            return Outcome::Inert("HAProxy statistics are unavailable");
+        let Some(datagrams) = self.collect().await else {
+            return Outcome::Idle("HAProxy statistics are unavailable");
         };
         let result = self.send(&datagrams).await;
         let error = result.as_ref().err().cloned();
         self.local
             .fleet
             .cluster
-            .report(|report| report.unsent_figures = error);
+            .update_report(|report| report.unsent_figures = error);
         match result {
             Ok(()) => Outcome::Done,
             Err(error) => Outcome::Failed(error),

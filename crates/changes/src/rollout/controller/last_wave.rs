@@ -17,10 +17,10 @@ use tokio::time::Instant;
 
 use super::{RolloutController, poll};
 use crate::rollout::Rollouts;
-use crate::rollout_store::Ending;
+use crate::rollout_store::RolloutEnding;
 
 /// The time by which the nodes' analyses may exceed `settle`.
-const GRACE: Duration = Duration::from_secs(35);
+const GRACE_PERIOD: Duration = Duration::from_secs(35);
 
 /// The state of the last wave on this leader.
 pub(super) struct LastWave {
@@ -28,7 +28,7 @@ pub(super) struct LastWave {
     /// The verdict that led to the promotion, until it is stored.
     conclusion: Option<Conclusion>,
     processes: BTreeMap<NodeId, ProcessCheck>,
-    began: Instant,
+    started_at: Instant,
     /// The reason for a rollback that has not succeeded yet.
     failure: Option<String>,
 }
@@ -50,7 +50,7 @@ impl LastWave {
             processes: nodes
                 .map(|member| (member.report.id.clone(), ProcessCheck::default()))
                 .collect(),
-            began: Instant::now(),
+            started_at: Instant::now(),
             failure: None,
         }
     }
@@ -61,7 +61,7 @@ impl LastWave {
             join_all(nodes.map(|node| rollouts.statistics.query(node, &request, poll::TIMEOUT)))
                 .await;
         let view = rollouts.fleet.view();
-        let now = self.began.elapsed();
+        let now = self.started_at.elapsed();
         let mut nodes = self.processes.iter_mut().zip(parts);
         nodes.find_map(|((node, process), part)| {
             let observation = match view.member(node).map(|member| &member.report.apply) {
@@ -75,7 +75,7 @@ impl LastWave {
             let failure = process.observe(now, node, &observation);
             // An unreachable node, or an HAProxy that was already down, does not justify rolling back the whole fleet.
             failure.filter(|_| match observation {
-                Observation::HaproxyDown(_) => process.has_answered(),
+                Observation::HaproxyDown(_) => process.has_responded(),
                 _ => observation != Observation::Unreachable,
             })
         })
@@ -86,7 +86,7 @@ impl RolloutController {
     /// Checks the last wave once, if there is one.
     pub(super) async fn watch_last_wave(&mut self) -> Result<(), Failure> {
         let (rollouts, author) = (&self.rollouts, self.author());
-        let promoted = rollouts.fleet.promoted();
+        let promoted = rollouts.fleet.promoted_rollout();
         let Some((rollout, revision)) = promoted.and_then(|rollout| rollout.promoted().map(|revision| (rollout, revision)))
         else {
             self.last_wave = None;
@@ -95,10 +95,10 @@ impl RolloutController {
         self.last_wave.take_if(|wave| wave.spec != rollout.given);
         let new = || LastWave::new(&self.view.borrow(), &rollout, None);
         let wave = self.last_wave.get_or_insert_with(new);
-        self.due = Some(Instant::now() + poll::INTERVAL);
-        let stored = rollouts.fleet.overrides.holding().rollout;
+        self.next_poll = Some(Instant::now() + poll::INTERVAL);
+        let stored = rollouts.fleet.overrides.unexpired().rollout;
         if stored.is_some_and(|stored| stored.promoted().is_none()) {
-            let verify = |stored: &Rollout| match stored.is_of(&rollout) {
+            let verify = |stored: &Rollout| match stored.has_same_candidate(&rollout) {
                 true => Ok(()),
                 false => Err(Failure::NoRollout),
             };
@@ -111,7 +111,7 @@ impl RolloutController {
             let comment = "the last wave of a rollout";
             return rollouts
                 .store
-                .change_rollout(&author, comment, verify, change)
+                .update_rollout(&author, comment, verify, change)
                 .await
                 .map(drop);
         }
@@ -119,11 +119,11 @@ impl RolloutController {
             return Ok(());
         };
         let failure = wave.check_processes(&self.rollouts, revision).await;
-        let (elapsed, settle) = (wave.began.elapsed(), plan.rules.settle.duration());
+        let (elapsed, settle) = (wave.started_at.elapsed(), plan.rules.settle.duration());
         let conclusion = match rollouts.assess_revision(revision, &plan.accept) {
             Assessment::Done(conclusion) => Some(conclusion),
             Assessment::Pending(reason) => {
-                (elapsed >= settle + GRACE).then(|| Conclusion::inconclusive(reason))
+                (elapsed >= settle + GRACE_PERIOD).then(|| Conclusion::inconclusive(reason))
             }
         };
         let failed = conclusion
@@ -134,10 +134,10 @@ impl RolloutController {
         let ending = match (&wave.failure, conclusion) {
             (Some(reason), _) => {
                 rollouts.revert(&rollout, &author, reason).await?;
-                Ending::Failed(reason.clone())
+                RolloutEnding::Failed(reason.clone())
             }
             (None, Some(conclusion)) if elapsed >= settle || rollout.skipped_canary() => {
-                Ending::Completed(conclusion)
+                RolloutEnding::Completed(conclusion)
             }
             (None, _) => return Ok(()),
         };

@@ -14,22 +14,22 @@ use std::time::Duration;
 use hafleet_api::Failure;
 use hafleet_cluster::View;
 use hafleet_model::rollout::Rollout;
-use hafleet_model::{Document, DocumentKind, NodeId, Overrides, Term, Texts, with_causes};
-use hafleet_rollout::{Action, Canary, Progress};
-use hafleet_state::{LeaderTask, Outcome, Pace, now_ms, wait_until, watch_for};
+use hafleet_model::{Document, DocumentKind, NodeId, Overrides, Term, Attachments, with_causes};
+use hafleet_rollout::{CanaryAction, Canary, CanaryProgress};
+use hafleet_state::{LeaderTask, Outcome, Schedule, now_ms, wait_until, watch_for};
 use tokio::sync::watch;
 use tokio::time::Instant;
 
 use super::Rollouts;
 use super::status::RolloutStatus;
 use last_wave::LastWave;
-use poll::Poll;
+use poll::Poller;
 
 /// The loop's schedule. Changes to the overrides wake the loop; the timer only retries failed writes.
-pub const PACE: Pace = Pace::every_ms(30_000).backoff_ms(1_000, 5_000);
+pub const SCHEDULE: Schedule = Schedule::every_ms(30_000).backoff_ms(1_000, 5_000);
 
 /// The maximum time for which a rollout may have no nodes. It exceeds the wait for discovery sources.
-const WITHOUT_NODES: Duration = Duration::from_secs(60);
+const UNASSIGNED_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// The leader task that monitors rollouts.
 pub struct RolloutController {
@@ -37,32 +37,32 @@ pub struct RolloutController {
     view: watch::Receiver<Arc<View>>,
     overrides: watch::Receiver<Option<Arc<Document>>>,
 
-    trial: Option<Wave>,
+    wave: Option<Wave>,
     /// The rollout at the previous iteration, for detecting its end.
-    tried: Option<Arc<Rollout>>,
+    previous_rollout: Option<Arc<Rollout>>,
     last_wave: Option<LastWave>,
     /// The time since which a rollout that this node is not analysing has had no nodes.
-    without_nodes: Option<Instant>,
+    unassigned_since: Option<Instant>,
     /// The time of the next poll.
-    due: Option<Instant>,
+    next_poll: Option<Instant>,
 }
 
 /// A canary wave that this node is analysing.
 struct Wave {
     /// The rollout with all its canaries, even while the wave is suspended.
     rollout: Arc<Rollout>,
-    poll: Poll,
-    began: Instant,
+    poll: Poller,
+    started_at: Instant,
     canary: Canary,
     /// A decision that has not been stored yet.
-    action: Option<Action>,
+    action: Option<CanaryAction>,
     /// The reason why the next wave has not started. May be empty.
-    waits: String,
+    wait_reason: String,
 }
 
 /// The cause of a rollback. A candidate that caused its own rollback needs `--again` to be rolled out again.
 #[derive(Clone, Copy, PartialEq, Eq)]
-enum Blame {
+enum RollbackCause {
     Candidate,
     Leader,
 }
@@ -75,66 +75,66 @@ impl RolloutController {
             view: cluster.view(),
             overrides: cluster.document(DocumentKind::Overrides),
             rollouts,
-            trial: None,
-            tried: None,
+            wave: None,
+            previous_rollout: None,
             last_wave: None,
-            without_nodes: None,
-            due: None,
+            unassigned_since: None,
+            next_poll: None,
         }
     }
 
     /// Polls the current wave once, and acts on the result.
     async fn watch(&mut self) -> Result<(), Failure> {
-        let Some(rollout) = self.holding() else {
-            (self.trial, self.without_nodes) = (None, None);
+        let Some(rollout) = self.current_canary() else {
+            (self.wave, self.unassigned_since) = (None, None);
             return self.watch_last_wave().await;
         };
         self.last_wave = None;
-        let mut wave = match self.trial.take() {
-            Some(wave) if wave.goes_on_as(&rollout) => wave.renewed(rollout),
+        let mut wave = match self.wave.take() {
+            Some(wave) if wave.is_same_wave(&rollout) => wave.renewed(rollout),
             _ if rollout.nodes.is_empty() => return self.wait_for_nodes(&rollout).await,
             _ => {
                 self.extend(&rollout).await?;
-                self.begin(rollout).await
+                self.start_wave(rollout).await
             }
         };
-        self.without_nodes = None;
+        self.unassigned_since = None;
         let observations = wave.poll.run(&self.rollouts, &wave.rollout).await;
         if wave.action.is_none() {
-            wave.action = wave.canary.observe(wave.began.elapsed(), observations);
+            wave.action = wave.canary.observe(wave.started_at.elapsed(), observations);
         }
         let (rollout, action) = (Arc::clone(&wave.rollout), wave.action.clone());
-        self.due = Some(Instant::now() + wave.interval());
-        self.trial = Some(wave);
+        self.next_poll = Some(Instant::now() + wave.interval());
+        self.wave = Some(wave);
         match action {
             None => return self.conclude(&rollout).await,
-            Some(Action::Fail(reason)) => {
-                self.roll_back(&rollout, &reason, Blame::Candidate).await?
+            Some(CanaryAction::Fail(reason)) => {
+                self.roll_back(&rollout, &reason, RollbackCause::Candidate).await?
             }
-            Some(Action::Suspend(reason)) => {
+            Some(CanaryAction::Suspend(reason)) => {
                 let comment = format!("suspended until a retry: {reason}");
                 self.set_nodes(&rollout, BTreeSet::new(), &comment).await?;
             }
-            Some(Action::Retry) => {
+            Some(CanaryAction::Retry) => {
                 let comment = "retrying the wave to confirm the alarm";
                 self.set_nodes(&rollout, rollout.nodes.clone(), comment)
                     .await?;
             }
         }
-        if let Some(wave) = &mut self.trial {
+        if let Some(wave) = &mut self.wave {
             wave.action = None;
         }
         Ok(())
     }
 
-    fn holding(&self) -> Option<Arc<Rollout>> {
+    fn current_canary(&self) -> Option<Arc<Rollout>> {
         let fleet = &self.rollouts.fleet;
-        let spec = fleet.specs.document()?.stamp().digest;
-        let overrides = fleet.overrides.holding();
-        overrides.rollout_beside(spec).cloned()
+        let spec = fleet.specs.document()?.revision_id().digest;
+        let overrides = fleet.overrides.unexpired();
+        overrides.rollout_for(spec).cloned()
     }
 
-    async fn begin(&self, rollout: Arc<Rollout>) -> Wave {
+    async fn start_wave(&self, rollout: Arc<Rollout>) -> Wave {
         let rollouts = &self.rollouts;
         let spec = rollouts.fleet.rollout().map(|(_, spec)| spec);
         let scope = Arc::new(rollouts.scope_of(&spec.unwrap_or_default()));
@@ -142,16 +142,16 @@ impl RolloutController {
         let coverage = scope.coverage(&baselines);
         let mut canaries = Vec::from_iter(rollout.nodes.iter().cloned());
         canaries.sort_by_key(|node| std::cmp::Reverse(coverage.get(node)));
-        let drained = rollouts.fleet.overrides.holding().nodes;
-        let poll = Poll::new(&self.view.borrow(), &canaries, &drained);
+        let drained = rollouts.fleet.overrides.unexpired().nodes;
+        let poll = Poller::new(&self.view.borrow(), &canaries, &drained);
         baselines.retain(|node, _| poll.canaries.contains(node));
         Wave {
             canary: Canary::new(scope, verdict::rules(&rollout), baselines),
             rollout,
             poll,
-            began: Instant::now(),
+            started_at: Instant::now(),
             action: None,
-            waits: String::new(),
+            wait_reason: String::new(),
         }
     }
 
@@ -160,16 +160,16 @@ impl RolloutController {
     /// A rollout has no nodes while its sources are polled and while it is suspended. It stays in that state if the
     /// leader fails then.
     async fn wait_for_nodes(&mut self, rollout: &Arc<Rollout>) -> Result<(), Failure> {
-        let since = *self.without_nodes.get_or_insert_with(Instant::now);
-        if since.elapsed() < WITHOUT_NODES {
-            self.due = Some(since + WITHOUT_NODES);
+        let since = *self.unassigned_since.get_or_insert_with(Instant::now);
+        if since.elapsed() < UNASSIGNED_TIMEOUT {
+            self.next_poll = Some(since + UNASSIGNED_TIMEOUT);
             return Ok(());
         }
         if rollout.plan.is_some() {
             return self.advance(rollout, None).await;
         }
         let reason = "the leader stopped while no load balancer ran it";
-        self.roll_back(rollout, reason, Blame::Leader).await
+        self.roll_back(rollout, reason, RollbackCause::Leader).await
     }
 
     /// Assigns the candidate to `nodes`.
@@ -195,7 +195,7 @@ impl RolloutController {
         &self,
         expected: &Arc<Rollout>,
         reason: &str,
-        cause: Blame,
+        cause: RollbackCause,
     ) -> Result<(), Failure> {
         tracing::warn!(reason, "rolling back a canary");
         let change = |overrides: &mut Overrides| {
@@ -203,9 +203,9 @@ impl RolloutController {
             if let Some(rollout) = &mut overrides.rollout {
                 Arc::make_mut(rollout).nodes.clone_from(&expected.nodes);
             }
-            overrides.take_back(reason.to_owned(), now_ms());
+            overrides.roll_back(reason.to_owned(), now_ms());
             if let Some(rollback) = &mut overrides.tried {
-                rollback.does_harm = cause == Blame::Candidate;
+                rollback.does_harm = cause == RollbackCause::Candidate;
             }
         };
         self.write(expected, reason, change).await
@@ -218,54 +218,54 @@ impl RolloutController {
         comment: &str,
         change: impl Fn(&mut Overrides),
     ) -> Result<(), Failure> {
-        let is_expected = |stored: &Rollout| is_same(stored, expected);
+        let is_expected = |stored: &Rollout| is_same_canary(stored, expected);
         let author = self.author();
-        let (rollouts, files) = (&self.rollouts, Texts::default());
+        let (rollouts, files) = (&self.rollouts, Attachments::default());
         rollouts
             .store
-            .change_overrides(is_expected, &author, comment, &files, change)
+            .update_overrides(is_expected, &author, comment, &files, change)
             .await
     }
 
     /// Records the outcome of a rollout that has ended since the previous iteration.
-    fn count(&mut self) {
+    fn record_outcome(&mut self) {
         let rollouts = &self.rollouts;
         let current = self
-            .holding()
-            .or_else(|| rollouts.fleet.promoted().map(Arc::new));
-        let previous = std::mem::replace(&mut self.tried, current.clone());
-        let has_ended = |rollout: &Arc<Rollout>| current.is_none_or(|current| !current.is_of(rollout));
+            .current_canary()
+            .or_else(|| rollouts.fleet.promoted_rollout().map(Arc::new));
+        let previous = std::mem::replace(&mut self.previous_rollout, current.clone());
+        let has_ended = |rollout: &Arc<Rollout>| current.is_none_or(|current| !current.has_same_candidate(rollout));
         if let Some(rollout) = previous.filter(has_ended) {
             let spec = rollouts.fleet.specs.document();
-            let spec = spec.map(|spec| spec.stamp().digest);
+            let spec = spec.map(|spec| spec.revision_id().digest);
             rollouts
                 .outcomes
-                .ended(&rollout, spec, &rollouts.fleet.overrides.newest().value);
+                .record(&rollout, spec, &rollouts.fleet.overrides.newest().value);
         }
     }
 
-    fn show(&self) {
-        let status = self.trial.as_ref().map(|wave| RolloutStatus {
+    fn publish_status(&self) {
+        let status = self.wave.as_ref().map(|wave| RolloutStatus {
             spec: wave.rollout.given,
             nodes: wave.rollout.nodes.clone(),
             progress: wave.progress(),
             next_ms: wave.next_ms(),
-            waits: wave.waits.clone(),
+            wait_reason: wave.wait_reason.clone(),
         });
         self.rollouts.status.send_replace(status);
     }
 }
 
 impl Wave {
-    fn progress(&self) -> Progress {
-        self.canary.progress(self.began.elapsed())
+    fn progress(&self) -> CanaryProgress {
+        self.canary.progress(self.started_at.elapsed())
     }
 
     /// Returns whether `stored` is still the rollout of this wave. Its deadline may have changed.
-    fn goes_on_as(&self, stored: &Rollout) -> bool {
+    fn is_same_wave(&self, stored: &Rollout) -> bool {
         let is_suspended = self.progress().suspension.is_some() && self.action.is_none();
         // If a suspended rollout has nodes again, it has been restarted.
-        is_same(stored, &self.rollout) && (!is_suspended || stored.nodes.is_empty())
+        is_same_canary(stored, &self.rollout) && (!is_suspended || stored.nodes.is_empty())
     }
 
     /// Adopts the deadline and other metadata of `stored`, unless it is suspended.
@@ -279,47 +279,47 @@ impl Wave {
 
 /// Returns whether `stored` has the same candidate as `expected`, ignoring later edits, and either the same nodes or
 /// none.
-fn is_same(stored: &Rollout, expected: &Rollout) -> bool {
+fn is_same_canary(stored: &Rollout, expected: &Rollout) -> bool {
     let has_same_nodes = stored.nodes == expected.nodes || stored.nodes.is_empty();
     stored.given == expected.given && has_same_nodes
 }
 
 impl LeaderTask for RolloutController {
     const NAME: &'static str = "trial";
-    const CATCH_UP: Option<Duration> = None;
+    const CATCH_UP_DELAY: Option<Duration> = None;
 
     async fn changed(&mut self) {
         // The analysis starts with the first poll after all canaries run the candidate, so that poll is not delayed.
-        let wave = self.trial.as_ref();
+        let wave = self.wave.as_ref();
         let has_started =
             |view: &Arc<View>| wave.is_some_and(|wave| wave.poll.has_started(view, &wave.rollout));
         tokio::select! {
             () = watch_for(&mut self.view, has_started) => {}
-            () = wait_until(self.due) => {}
+            () = wait_until(self.next_poll) => {}
             Ok(()) = self.overrides.changed() => {}
         }
     }
 
     fn observe(&mut self, _: &View) {
         self.overrides.mark_unchanged();
-        self.due = None;
+        self.next_poll = None;
     }
 
     async fn lead(&mut self, _: Term, _: &View) -> Outcome {
         let result = self.watch().await;
-        self.count();
-        self.show();
+        self.record_outcome();
+        self.publish_status();
         match result {
             // `NoRollout` means that a user has ended the rollout in the meantime.
             Ok(()) | Err(Failure::NoRollout) => Outcome::Done,
-            Err(Failure::NoLeader { .. }) => Outcome::Inert("another node has become the leader"),
+            Err(Failure::NoLeader { .. }) => Outcome::Idle("another node has become the leader"),
             Err(error) => Outcome::Failed(with_causes(&error)),
         }
     }
 
     fn step_down(&mut self) {
-        (self.trial, self.without_nodes) = (None, None);
-        (self.tried, self.last_wave) = (None, None);
-        self.show();
+        (self.wave, self.unassigned_since) = (None, None);
+        (self.previous_rollout, self.last_wave) = (None, None);
+        self.publish_status();
     }
 }

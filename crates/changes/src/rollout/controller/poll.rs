@@ -9,9 +9,9 @@ use hafleet_model::NodeId;
 use hafleet_model::overrides::NodeDrain;
 use hafleet_model::rollout::Rollout;
 use hafleet_query::statistics::Columns;
-use hafleet_query::{Part, Selection, Statistics, Wanted};
+use hafleet_query::{Part, Selection, Statistics, PartRequest};
 use hafleet_rollout::{Observation, Sample};
-use hafleet_state::NoPart;
+use hafleet_state::PartError;
 
 use crate::rollout::Rollouts;
 
@@ -23,7 +23,7 @@ pub(super) const INTERVAL: Duration = Duration::from_secs(1);
 const MANY_ROWS: usize = 1_000;
 
 /// The nodes that are polled during one wave.
-pub(super) struct Poll {
+pub(super) struct Poller {
     pub(super) canaries: BTreeSet<NodeId>,
     peers: BTreeSet<NodeId>,
     pub(super) interval: Duration,
@@ -31,7 +31,7 @@ pub(super) struct Poll {
     all_ran: bool,
 }
 
-impl Poll {
+impl Poller {
     /// Selects the nodes to poll from `canaries`, which are ordered best first, and from the other nodes. Peers in the
     /// canaries' zones are preferred if there are at least two.
     pub(super) fn new(
@@ -79,7 +79,7 @@ impl Poll {
         rollouts: &Rollouts,
         rollout: &Rollout,
     ) -> BTreeMap<NodeId, Observation> {
-        let request = Wanted {
+        let request = PartRequest {
             table: Some(Selection {
                 kinds: Sample::KINDS.into(),
                 columns: Columns::Some(Sample::columns().map(str::to_owned).collect()),
@@ -113,15 +113,15 @@ impl Poll {
 }
 
 /// Returns a request for only HAProxy's process ID.
-pub(super) fn process_only() -> Wanted {
-    Wanted {
+pub(super) fn process_only() -> PartRequest {
+    PartRequest {
         info: Columns::Some(["Pid".to_owned()].into()),
-        ..Wanted::default()
+        ..PartRequest::default()
     }
 }
 
 pub(super) fn observation(
-    part: Result<Part, NoPart>,
+    part: Result<Part, PartError>,
     member: Option<&Member>,
     is_candidate: bool,
 ) -> Observation {
@@ -136,20 +136,20 @@ pub(super) fn observation(
                 degraded: degraded.unwrap_or_default(),
             }
         }
-        Err(error) if error.is_answer => Observation::HaproxyDown(error.words),
+        Err(error) if error.is_reported => Observation::HaproxyDown(error.message),
         Err(_) => Observation::Unreachable,
     }
 }
 
 fn runs_candidate(member: Option<&Member>, rollout: &Rollout) -> bool {
     let canary = member.and_then(|member| member.report.tries);
-    canary.is_some_and(|canary| canary.runs && rollout.makes(canary.spec))
+    canary.is_some_and(|canary| canary.runs && rollout.has_candidate(canary.spec))
 }
 
 /// Returns the error with which the node's HAProxy rejects the candidate.
 fn rejection(member: Option<&Member>, rollout: &Rollout) -> Option<String> {
     let report = &member?.report;
-    let canary = report.tries.filter(|canary| rollout.makes(canary.spec))?;
+    let canary = report.tries.filter(|canary| rollout.has_candidate(canary.spec))?;
     let local_config = report.own_configuration.as_ref()?;
     local_config.error.clone().filter(|_| !canary.runs)
 }

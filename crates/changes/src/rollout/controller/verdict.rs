@@ -4,32 +4,32 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use hafleet_api::Failure;
-use hafleet_api::call::Intent;
-use hafleet_model::rollout::{Conclusion, Plan, Rollout, Verdict};
+use hafleet_api::call::WriteIntent;
+use hafleet_model::rollout::{Conclusion, RolloutPlan, Rollout, Verdict};
 use hafleet_model::spec::{RolloutRules, Then};
-use hafleet_rollout::{Assessment, Rules};
+use hafleet_rollout::{Assessment, AnalysisRules};
 use hafleet_state::now_ms;
 use tokio::time::Instant;
 
 use super::last_wave::LastWave;
-use super::{Blame, RolloutController, Wave, is_same};
+use super::{RollbackCause, RolloutController, Wave, is_same_canary};
 use crate::rollout::waves::Advance;
 
 /// The minimum time for which a manual canary is analysed.
 const MANUAL_SETTLE: Duration = Duration::from_secs(60);
 
 /// Returns the parameters with which `rollout` is analysed.
-pub(super) fn rules(rollout: &Rollout) -> Rules {
-    let manual = Plan::new(RolloutRules::default());
+pub(super) fn rules(rollout: &Rollout) -> AnalysisRules {
+    let manual = RolloutPlan::new(RolloutRules::default());
     let plan = rollout.plan.as_ref().unwrap_or(&manual);
     let settle = match rollout.plan {
         Some(_) => plan.rules.settle.duration(),
         None => MANUAL_SETTLE,
     };
-    Rules {
-        settle,
+    AnalysisRules {
+        min_duration: settle,
         // If the fleet already has a critical problem, this change may be the fix, so it does not wait for more traffic.
-        patience: match plan.known.is_empty() {
+        timeout: match plan.known.is_empty() {
             true => plan.rules.patience.duration().max(settle),
             false => settle,
         },
@@ -41,27 +41,27 @@ pub(super) fn rules(rollout: &Rollout) -> Rules {
 impl RolloutController {
     /// Extends `rollout` so that this leader can analyse its wave from the beginning.
     pub(super) async fn extend(&self, rollout: &Arc<Rollout>) -> Result<(), Failure> {
-        if rollout.paused().is_some() || !rollout.is_short(now_ms()) {
+        if rollout.paused().is_some() || !rollout.needs_renewal(now_ms()) {
             return Ok(());
         }
-        self.change(rollout, "another leader analyses the rollout", |_| ())
+        self.update_rollout(rollout, "another leader analyses the rollout", |_| ())
             .await
     }
 
     /// Advances or pauses `rollout` once its wave has a verdict.
     pub(super) async fn conclude(&mut self, rollout: &Arc<Rollout>) -> Result<(), Failure> {
-        let (Some(plan), Some(wave)) = (&rollout.plan, &mut self.trial) else {
+        let (Some(plan), Some(wave)) = (&rollout.plan, &mut self.wave) else {
             return Ok(());
         };
         let progress = wave.progress();
-        wave.waits.clear();
+        wave.wait_reason.clear();
         if plan.paused.is_some() || progress.suspension.is_some() {
             return Ok(());
         }
         let conclusion = match progress.assessment {
             Assessment::Done(conclusion) => conclusion,
             Assessment::Pending(reason) => {
-                wave.waits = reason;
+                wave.wait_reason = reason;
                 return Ok(());
             }
         };
@@ -73,8 +73,8 @@ impl RolloutController {
             && plan.conclusion.is_none();
         let (reason, conclusion) = if !critical.is_empty() {
             let reason = format!("there are new critical problems: {}", critical.join(", "));
-            if progress.elapsed < rules(rollout).patience {
-                wave.waits = reason;
+            if progress.elapsed < rules(rollout).timeout {
+                wave.wait_reason = reason;
                 return Ok(());
             }
             (reason, plan.conclusion.clone())
@@ -100,7 +100,7 @@ impl RolloutController {
                 (plan.paused, plan.conclusion) = (Some(reason.clone()), conclusion.clone());
             }
         };
-        self.change(rollout, &reason, pause).await
+        self.update_rollout(rollout, &reason, pause).await
     }
 
     /// Starts the next wave. `conclusion` is the verdict of the previous wave.
@@ -111,17 +111,17 @@ impl RolloutController {
     ) -> Result<(), Failure> {
         self.last_wave = Some(LastWave::new(&self.view.borrow(), rollout, conclusion));
         let provenance = &rollout.provenance;
-        let intent = Intent::new(provenance.author.clone(), provenance.comment.clone(), false);
+        let intent = WriteIntent::new(provenance.author.clone(), provenance.comment.clone(), false);
         let advanced = self
             .rollouts
             .advance(rollout, Advance::NextWave, intent)
             .await;
         if let Err(Failure::InvalidSpec(diagnostics)) = &advanced {
             let reason = format!("the spec is no longer valid: {diagnostics}");
-            return self.roll_back(rollout, &reason, Blame::Candidate).await;
+            return self.roll_back(rollout, &reason, RollbackCause::Candidate).await;
         }
         advanced?;
-        self.due = Some(Instant::now());
+        self.next_poll = Some(Instant::now());
         Ok(())
     }
 
@@ -129,20 +129,20 @@ impl RolloutController {
         format!("{} (trial)", self.rollouts.fleet.node)
     }
 
-    async fn change(
+    async fn update_rollout(
         &self,
         rollout: &Arc<Rollout>,
         comment: &str,
         change: impl Fn(&mut Rollout),
     ) -> Result<(), Failure> {
-        let verify = |stored: &Rollout| match is_same(stored, rollout) {
+        let verify = |stored: &Rollout| match is_same_canary(stored, rollout) {
             true => Ok(()),
             false => Err(Failure::NoRollout),
         };
         let (rollouts, author) = (&self.rollouts, self.author());
         rollouts
             .store
-            .change_rollout(&author, comment, verify, change)
+            .update_rollout(&author, comment, verify, change)
             .await
             .map(drop)
     }

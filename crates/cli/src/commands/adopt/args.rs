@@ -4,7 +4,7 @@ use std::path::PathBuf;
 
 use clap::Args;
 
-use crate::options::AGENT_FILE;
+use crate::options::AGENT_CONFIG_PATH;
 
 /// Options of `adopt`.
 #[derive(Debug, Args)]
@@ -38,6 +38,6 @@ pub(crate) struct AdoptArgs {
     #[arg(long, value_name = "PID")]
     pub pid: Option<u32>,
     /// Agent configuration file
-    #[arg(long, default_value = AGENT_FILE, value_name = "FILE")]
+    #[arg(long, default_value = AGENT_CONFIG_PATH, value_name = "FILE")]
     pub config: PathBuf,
 }

@@ -7,11 +7,11 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::Write as _;
 use std::ops::Range;
 
-use hafleet_haproxy::text::{begins_section, without_blanks};
+use hafleet_haproxy::text::{is_section_keyword, normalize_whitespace};
 use similar::{Algorithm, DiffTag, capture_diff_slices};
 
 /// The opening delimiters of template tags.
-const TAGS: [&str; 3] = ["{{", "{%", "{#"];
+const TAG_OPENERS: [&str; 3] = ["{{", "{%", "{#"];
 
 /// One branch of a conditional: the text that a group of nodes has.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -23,72 +23,72 @@ pub(super) struct Variant {
 }
 
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(super) enum Part {
+pub(super) enum Segment {
     /// Text that all nodes share.
-    Same(String),
+    Common(String),
     /// A conditional with one variant per group of nodes.
-    Place(Vec<Variant>),
+    Difference(Vec<Variant>),
 }
 
 /// A template, split into common text and differences.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(super) struct Parts(pub(super) Vec<Part>);
+pub(super) struct MergedTemplate(pub(super) Vec<Segment>);
 
-impl Parts {
+impl MergedTemplate {
     /// Merges `texts`, which is keyed by node ID, by diffing each text against the most common one.
-    pub(super) fn of(texts: &BTreeMap<String, String>) -> Self {
+    pub(super) fn merge(texts: &BTreeMap<String, String>) -> Self {
         let base = most_common(texts.values());
-        let (lines, normalized) = (lines(&base), meaning(&base));
-        let diffs: BTreeMap<&str, Other<'_>> = texts
+        let (lines, normalized) = (split_lines(&base), normalized_lines(&base));
+        let diffs: BTreeMap<&str, LineDiff<'_>> = texts
             .values()
-            .map(|text| (text.as_str(), Other::of(text, &normalized)))
+            .map(|text| (text.as_str(), LineDiff::new(text, &normalized)))
             .filter(|(_, diff)| !diff.changes.is_empty())
             .collect();
         let mut segments = Vec::new();
         let mut end = 0;
-        for range in places(diffs.values()) {
+        for range in changed_ranges(diffs.values()) {
             let common = lines.get(end..range.start).unwrap_or_default().concat();
-            segments.extend((!common.is_empty()).then(|| Part::Same(quoted(&common))));
+            segments.extend((!common.is_empty()).then(|| Segment::Common(escape_tags(&common))));
             let base_text = lines.get(range.clone()).unwrap_or_default().concat();
             let mut variants: BTreeMap<Vec<String>, (String, Vec<String>)> = BTreeMap::new();
             for (node, text) in texts {
                 let variant = diffs.get(text.as_str());
-                let variant = variant.map_or_else(|| base_text.clone(), |diff| diff.at(&range, &lines));
-                let (_, nodes) = variants.entry(meaning(&variant)).or_insert((variant, Vec::new()));
+                let variant = variant.map_or_else(|| base_text.clone(), |diff| diff.text_for(&range, &lines));
+                let (_, nodes) = variants.entry(normalized_lines(&variant)).or_insert((variant, Vec::new()));
                 nodes.push(node.clone());
             }
             end = range.end;
-            segments.push(Part::Place(in_order(variants.into_values().collect())));
+            segments.push(Segment::Difference(ordered_variants(variants.into_values().collect())));
         }
         let rest = lines.get(end..).unwrap_or_default().concat();
-        segments.extend((!rest.is_empty()).then(|| Part::Same(quoted(&rest))));
+        segments.extend((!rest.is_empty()).then(|| Segment::Common(escape_tags(&rest))));
         Self(segments)
     }
 
     /// Parses a template written by [`Self::to_template`]. The text outside its conditionals may have been edited
     /// since.
-    pub(super) fn read(template: &str) -> Self {
-        let mut segments = vec![Part::Same(String::new())];
+    pub(super) fn parse(template: &str) -> Self {
+        let mut segments = vec![Segment::Common(String::new())];
         let mut in_conditional = false;
         for line in template.split_inclusive('\n') {
             let tag = line.trim();
-            if !in_conditional && let Some(nodes) = tag.strip_prefix("{% if ").and_then(nodes_in) {
+            if !in_conditional && let Some(nodes) = tag.strip_prefix("{% if ").and_then(parse_condition) {
                 in_conditional = true;
                 let text = String::new();
-                segments.push(Part::Place(vec![Variant {
+                segments.push(Segment::Difference(vec![Variant {
                     nodes: Some(nodes),
                     text,
                 }]));
                 continue;
             }
-            let (Some(Part::Place(variants)), true) = (segments.last_mut(), in_conditional) else {
+            let (Some(Segment::Difference(variants)), true) = (segments.last_mut(), in_conditional) else {
                 match segments.last_mut() {
-                    Some(Part::Same(text)) => text.push_str(line),
-                    _ => segments.push(Part::Same(line.to_owned())),
+                    Some(Segment::Common(text)) => text.push_str(line),
+                    _ => segments.push(Segment::Common(line.to_owned())),
                 }
                 continue;
             };
-            let next = tag.strip_prefix("{% elif ").and_then(nodes_in);
+            let next = tag.strip_prefix("{% elif ").and_then(parse_condition);
             if next.is_some() || tag == "{% else %}" {
                 let text = String::new();
                 variants.push(Variant { nodes: next, text });
@@ -98,18 +98,18 @@ impl Parts {
                 variant.text.push_str(line);
             }
         }
-        segments.retain(|segment| *segment != Part::Same(String::new()));
+        segments.retain(|segment| *segment != Segment::Common(String::new()));
         Self(segments)
     }
 
-    pub(super) fn count(&self) -> usize {
-        self.places().count()
+    pub(super) fn difference_count(&self) -> usize {
+        self.differences().count()
     }
 
-    fn places(&self) -> impl Iterator<Item = &Vec<Variant>> {
+    fn differences(&self) -> impl Iterator<Item = &Vec<Variant>> {
         self.0.iter().filter_map(|segment| match segment {
-            Part::Same(_) => None,
-            Part::Place(variants) => Some(variants),
+            Segment::Common(_) => None,
+            Segment::Difference(variants) => Some(variants),
         })
     }
 
@@ -119,18 +119,18 @@ impl Parts {
         let mut differences = self
             .0
             .iter_mut()
-            .filter(|segment| matches!(segment, Part::Place(_)));
+            .filter(|segment| matches!(segment, Segment::Difference(_)));
         let Some(segment) = number.checked_sub(1).and_then(|index| differences.nth(index)) else {
             return false;
         };
-        if let Part::Place(variants) = segment {
+        if let Segment::Difference(variants) = segment {
             let has_node = |variant: &&Variant| {
                 let nodes = variant.nodes.as_ref();
                 nodes.is_some_and(|nodes| nodes.iter().any(|id| id == node))
             };
             let chosen = variants.iter().find(has_node);
             let chosen = chosen.or_else(|| variants.iter().find(|variant| variant.nodes.is_none()));
-            *segment = Part::Same(
+            *segment = Segment::Common(
                 chosen
                     .map(|variant| variant.text.clone())
                     .unwrap_or_default(),
@@ -140,15 +140,15 @@ impl Parts {
     }
 
     /// Renders the template source.
-    pub(super) fn template(&self) -> String {
+    pub(super) fn to_template(&self) -> String {
         let mut template = String::new();
         for segment in &self.0 {
             let variants = match segment {
-                Part::Same(text) => {
+                Segment::Common(text) => {
                     template.push_str(text);
                     continue;
                 }
-                Part::Place(variants) => variants,
+                Segment::Difference(variants) => variants,
             };
             for (index, variant) in variants.iter().enumerate() {
                 let tag = match (&variant.nodes, index) {
@@ -164,15 +164,15 @@ impl Parts {
     }
 
     /// Formats each difference with its number, its section and the variants of `all_nodes`.
-    pub(super) fn shown(&self, all_nodes: &BTreeSet<String>) -> String {
+    pub(super) fn format_differences(&self, all_nodes: &BTreeSet<String>) -> String {
         let (mut output, mut section, mut number) = (String::new(), "start of file".to_owned(), 0);
         for segment in &self.0 {
             let variants = match segment {
-                Part::Same(text) => {
+                Segment::Common(text) => {
                     section = last_section(text).unwrap_or(section);
                     continue;
                 }
-                Part::Place(variants) => variants,
+                Segment::Difference(variants) => variants,
             };
             number += 1;
             let _ = write!(output, "\n  {number}  {section}");
@@ -217,17 +217,17 @@ impl Parts {
 }
 
 /// A text and its differences from the base text.
-struct Other<'t> {
+struct LineDiff<'t> {
     lines: Vec<&'t str>,
     /// Pairs of a line range in the base text and the range that replaces it in this text.
     changes: Vec<(Range<usize>, Range<usize>)>,
 }
 
-impl<'t> Other<'t> {
+impl<'t> LineDiff<'t> {
     /// Diffs `text` against the normalised lines of the base text.
-    fn of(text: &'t str, base: &[String]) -> Self {
-        let lines = lines(text);
-        let changes = capture_diff_slices(Algorithm::Myers, base, &meaning(text));
+    fn new(text: &'t str, base: &[String]) -> Self {
+        let lines = split_lines(text);
+        let changes = capture_diff_slices(Algorithm::Myers, base, &normalized_lines(text));
         let changes = changes
             .iter()
             .filter(|change| change.tag() != DiffTag::Equal);
@@ -241,7 +241,7 @@ impl<'t> Other<'t> {
 
     /// Returns this text's version of `range`, a line range in the base text. No change may cross the range's
     /// boundaries.
-    fn at(&self, range: &Range<usize>, base: &[&str]) -> String {
+    fn text_for(&self, range: &Range<usize>, base: &[&str]) -> String {
         let (mut text, mut from) = (String::new(), range.start);
         let inside = self.changes.iter();
         let inside = inside.filter(|(old, _)| range.start <= old.start && old.end <= range.end);
@@ -256,7 +256,7 @@ impl<'t> Other<'t> {
 }
 
 /// Splits `text` into lines, attaching blank lines to the preceding line.
-fn lines(text: &str) -> Vec<&str> {
+fn split_lines(text: &str) -> Vec<&str> {
     let (mut lines, mut start, mut end, mut has_content) = (Vec::new(), 0, 0, false);
     for line in text.split_inclusive('\n') {
         let is_empty = line.trim().is_empty();
@@ -272,15 +272,15 @@ fn lines(text: &str) -> Vec<&str> {
 }
 
 /// Returns the lines of `text` with whitespace normalised.
-fn meaning(text: &str) -> Vec<String> {
-    lines(text)
+fn normalized_lines(text: &str) -> Vec<String> {
+    split_lines(text)
         .into_iter()
-        .map(|line| without_blanks(line.trim()))
+        .map(|line| normalize_whitespace(line.trim()))
         .collect()
 }
 
 /// Returns the line ranges of the base text that any diff changes, merging ranges that overlap or touch.
-fn places<'o>(diffs: impl Iterator<Item = &'o Other<'o>>) -> Vec<Range<usize>> {
+fn changed_ranges<'o>(diffs: impl Iterator<Item = &'o LineDiff<'o>>) -> Vec<Range<usize>> {
     let mut changed: Vec<_> = diffs
         .flat_map(|diff| diff.changes.iter().map(|(old, _)| old.clone()))
         .collect();
@@ -297,28 +297,28 @@ fn places<'o>(diffs: impl Iterator<Item = &'o Other<'o>>) -> Vec<Range<usize>> {
 
 fn most_common<'t>(texts: impl Iterator<Item = &'t String>) -> String {
     let mut counts: BTreeMap<Vec<String>, (&String, usize)> = BTreeMap::new();
-    texts.for_each(|text| counts.entry(meaning(text)).or_insert((text, 0)).1 += 1);
+    texts.for_each(|text| counts.entry(normalized_lines(text)).or_insert((text, 0)).1 += 1);
     let most_frequent = counts.into_values().max_by_key(|(_, count)| *count);
     most_frequent.map(|(text, _)| text.clone()).unwrap_or_default()
 }
 
 /// Orders the variants by their number of nodes. The most common variant comes last and becomes the `else` branch.
-fn in_order(mut groups: Vec<(String, Vec<String>)>) -> Vec<Variant> {
+fn ordered_variants(mut groups: Vec<(String, Vec<String>)>) -> Vec<Variant> {
     groups.sort_by_key(|(_, nodes)| nodes.len());
     let count = groups.len();
     let groups = groups.into_iter().enumerate();
     groups.map(|(index, (text, nodes))| Variant {
         nodes: (index + 1 < count).then_some(nodes),
-        text: quoted(&text),
+        text: escape_tags(&text),
     })
     .collect()
 }
 
 /// Escapes template delimiters, so that the template reproduces `text` literally.
-fn quoted(text: &str) -> String {
+fn escape_tags(text: &str) -> String {
     let mut escaped = String::new();
     let mut rest = text;
-    while let Some(position) = TAGS.iter().filter_map(|tag| rest.find(tag)).min() {
+    while let Some(position) = TAG_OPENERS.iter().filter_map(|tag| rest.find(tag)).min() {
         let (before, tag) = rest.split_at(position);
         let (tag, after) = tag.split_at(2);
         let _ = write!(escaped, "{before}{{{{ \"{tag}\" }}}}");
@@ -335,7 +335,7 @@ fn condition(nodes: &[String]) -> String {
 }
 
 /// Parses the node IDs from a [`condition`] that is followed by the closing `%}`.
-fn nodes_in(tag: &str) -> Option<Vec<String>> {
+fn parse_condition(tag: &str) -> Option<Vec<String>> {
     let condition = tag.strip_suffix("%}")?.trim();
     let names = condition.strip_prefix("node.id ")?;
     let names = names
@@ -350,7 +350,7 @@ fn nodes_in(tag: &str) -> Option<Vec<String>> {
 /// Returns the header of the last section that starts in `text`.
 fn last_section(text: &str) -> Option<String> {
     let mut lines = text.lines().rev();
-    let header = lines.find(|line| line.split_whitespace().next().is_some_and(begins_section))?;
+    let header = lines.find(|line| line.split_whitespace().next().is_some_and(is_section_keyword))?;
     Some(
         header
             .split_whitespace()
@@ -374,7 +374,7 @@ mod tests {
             .collect()
     }
 
-    fn expanded(template: &str, node: &str) -> String {
+    fn expand(template: &str, node: &str) -> String {
         let template = Template {
             source: template.to_owned(),
             variables: serde_json::json!({"node": {"id": node}}),
@@ -399,13 +399,13 @@ mod tests {
                 BASE.replace("  server a 1\n", "  server c 3\n  server a 1\n"),
             ),
         ]);
-        let merged = Parts::of(&texts);
-        let template = merged.template();
+        let merged = MergedTemplate::merge(&texts);
+        let template = merged.to_template();
         for (node, text) in &texts {
-            assert_eq!(expanded(&template, node), *text, "{node}\n{template}");
+            assert_eq!(expand(&template, node), *text, "{node}\n{template}");
         }
-        assert_eq!(expanded(&template, "lb9"), BASE, "an unknown node gets the most common text");
-        assert_eq!(Parts::read(&template), merged);
+        assert_eq!(expand(&template, "lb9"), BASE, "an unknown node gets the most common text");
+        assert_eq!(MergedTemplate::parse(&template), merged);
     }
 
     #[test]
@@ -421,12 +421,12 @@ mod tests {
             ),
             ("lb5", BASE.to_owned()),
         ]);
-        let merged = Parts::of(&texts);
-        assert_eq!(merged.count(), 1, "{merged:?}");
-        let template = merged.template();
-        let without_tabs = |node: &str| expanded(&template, node).replace('\t', "  ");
+        let merged = MergedTemplate::merge(&texts);
+        assert_eq!(merged.difference_count(), 1, "{merged:?}");
+        let template = merged.to_template();
+        let without_tabs = |node: &str| expand(&template, node).replace('\t', "  ");
         for node in ["lb1", "lb2"] {
-            assert_eq!(expanded(&template, node), BASE, "{node}");
+            assert_eq!(expand(&template, node), BASE, "{node}");
         }
         for node in ["lb3", "lb4"] {
             let expected = BASE.replace("50s", "30s");
@@ -445,9 +445,9 @@ mod tests {
             ("lb2", BASE.replace("50s", "30s") + "  server b 2\n"),
             ("lb3", BASE.to_owned()),
         ]);
-        let mut merged = Parts::of(&texts);
-        assert_eq!(merged.count(), 2);
-        let listing = merged.shown(&texts.keys().cloned().collect());
+        let mut merged = MergedTemplate::merge(&texts);
+        assert_eq!(merged.difference_count(), 2);
+        let listing = merged.format_differences(&texts.keys().cloned().collect());
         let listing: Vec<_> = listing
             .lines()
             .map(|line| line.split_whitespace().collect::<Vec<_>>().join(" "))
@@ -466,7 +466,7 @@ mod tests {
         assert!(!merged.settle(2, "lb2"));
         assert!(merged.settle(1, "lb1"));
         for node in ["lb1", "lb2"] {
-            let settled = expanded(&merged.template(), node);
+            let settled = expand(&merged.to_template(), node);
             assert_eq!(settled, format!("{BASE}  server b 2\n"));
         }
     }

@@ -8,19 +8,19 @@ use std::time::{Duration, Instant};
 
 use hafleet_api::v1;
 use hafleet_api::v1::own_file::Found;
-use hafleet_haproxy::import::{TakenIn, renamed};
+use hafleet_haproxy::import::{ImportedFiles, rename_files};
 use hafleet_haproxy::text::{FileKind, named_files};
 use similar::{Algorithm, ChangeTag, capture_diff_slices_deadline};
 
-use super::which::listed;
+use super::selection::join_with_and;
 
 /// The maximum number of differing lines to show for a file.
-const SHOWN: usize = 6;
+const MAX_DIFF_LINES: usize = 6;
 /// The time limit for diffing large files, after which the diff may overstate the changes.
-const COMPARING: Duration = Duration::from_secs(2);
+const DIFF_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// A node's local configuration.
-pub(super) struct OwnText {
+pub(super) struct LocalConfig {
     /// The haproxy.cfg.
     pub(super) text: String,
     /// The referenced files, as reported by the node.
@@ -28,7 +28,7 @@ pub(super) struct OwnText {
 }
 
 /// The nodes' configurations and the files to add to the spec.
-pub(super) struct TextsWithFiles {
+pub(super) struct MergeInput {
     /// Each node's haproxy.cfg, with file paths replaced by their names in the spec.
     pub(super) texts: BTreeMap<String, String>,
     /// The contents of the spec's files.
@@ -37,9 +37,9 @@ pub(super) struct TextsWithFiles {
     pub(super) remarks: Vec<String>,
 }
 
-impl TextsWithFiles {
+impl MergeInput {
     /// Takes the configurations unchanged, leaving their files on the nodes.
-    pub(super) fn without(configs: BTreeMap<String, OwnText>) -> Self {
+    pub(super) fn without_files(configs: BTreeMap<String, LocalConfig>) -> Self {
         Self {
             texts: configs
                 .into_iter()
@@ -58,7 +58,7 @@ struct Variant<'a> {
 }
 
 /// Copies the referenced files into the spec, and rewrites the configurations to refer to the copies.
-pub(super) fn take_in(configs: &BTreeMap<String, OwnText>) -> TextsWithFiles {
+pub(super) fn import_files(configs: &BTreeMap<String, LocalConfig>) -> MergeInput {
     let mut references: BTreeMap<&str, (FileKind, Vec<&str>)> = BTreeMap::new();
     for (node, config) in configs {
         for file in named_files(&config.text) {
@@ -68,11 +68,11 @@ pub(super) fn take_in(configs: &BTreeMap<String, OwnText>) -> TextsWithFiles {
             }
         }
     }
-    let (mut imported, mut remarks) = (TakenIn::default(), Vec::new());
+    let (mut imported, mut remarks) = (ImportedFiles::default(), Vec::new());
     let mut names: BTreeMap<&str, BTreeMap<String, String>> = BTreeMap::new();
     for (name, (kind, nodes)) in references
         .into_iter()
-        .filter(|(_, (kind, _))| kind.is_for_spec())
+        .filter(|(_, (kind, _))| kind.is_allowed_in_spec())
     {
         let variants = match variants(configs, name, &nodes) {
             Ok(variants) => variants,
@@ -84,18 +84,18 @@ pub(super) fn take_in(configs: &BTreeMap<String, OwnText>) -> TextsWithFiles {
         for variant in &variants {
             let suffix = variant.nodes.first().map_or("", String::as_str);
             let spec_name = imported.add(Path::new(name), kind, variant.content, suffix);
-            for node in nodes.iter().copied().filter(|node| variant.has(node)) {
+            for node in nodes.iter().copied().filter(|node| variant.has_node(node)) {
                 let names = names.entry(node).or_default();
                 names.insert(name.to_owned(), spec_name.clone());
             }
         }
-        remarks.extend(differences(name, &variants));
+        remarks.extend(describe_differences(name, &variants));
     }
     let texts = configs.iter().map(|(node, config)| {
         let names = names.remove(node.as_str()).unwrap_or_default();
-        (node.clone(), renamed(&config.text, &names))
+        (node.clone(), rename_files(&config.text, &names))
     });
-    TextsWithFiles {
+    MergeInput {
         texts: texts.collect(),
         files: imported.0,
         remarks,
@@ -103,7 +103,7 @@ pub(super) fn take_in(configs: &BTreeMap<String, OwnText>) -> TextsWithFiles {
 }
 
 impl Variant<'_> {
-    fn has(&self, node: &str) -> bool {
+    fn has_node(&self, node: &str) -> bool {
         self.nodes.iter().any(|other| other == node)
     }
 }
@@ -113,7 +113,7 @@ impl Variant<'_> {
 /// # Errors
 /// Returns the reason if any node's version cannot be copied into a spec.
 fn variants<'a>(
-    configs: &'a BTreeMap<String, OwnText>,
+    configs: &'a BTreeMap<String, LocalConfig>,
     name: &str,
     nodes: &[&str],
 ) -> Result<Vec<Variant<'a>>, String> {
@@ -145,19 +145,19 @@ fn variants<'a>(
 }
 
 /// Describes how the other `variants` differ from the first, or returns `None` if there is only one.
-fn differences(name: &str, variants: &[Variant<'_>]) -> Option<String> {
+fn describe_differences(name: &str, variants: &[Variant<'_>]) -> Option<String> {
     let (base, others) = variants.split_first()?;
     let diffs: Vec<_> = others
         .iter()
         .map(|other| {
             let lines = changed_lines(base.content, other.content);
-            format!("\n  {}:{lines}", listed(&other.nodes))
+            format!("\n  {}:{lines}", join_with_and(&other.nodes))
         })
         .collect();
     (!diffs.is_empty()).then(|| {
         format!(
             "{name} differs between nodes, and each node keeps its own version. Compared with the version that {} {}:{}",
-            listed(&base.nodes),
+            join_with_and(&base.nodes),
             if base.nodes.len() == 1 { "has" } else { "have" },
             diffs.concat()
         )
@@ -167,7 +167,7 @@ fn differences(name: &str, variants: &[Variant<'_>]) -> Option<String> {
 /// Formats the first changed lines between `base` and `other` in the style of `diff`.
 fn changed_lines(base: &str, other: &str) -> String {
     let (base, other): (Vec<_>, Vec<_>) = (base.lines().collect(), other.lines().collect());
-    let deadline = Some(Instant::now() + COMPARING);
+    let deadline = Some(Instant::now() + DIFF_TIMEOUT);
     let changes = capture_diff_slices_deadline(Algorithm::Myers, &base, &other, deadline);
     let lines = changes
         .iter()
@@ -177,7 +177,7 @@ fn changed_lines(base: &str, other: &str) -> String {
         ChangeTag::Delete => Some(format!("\n    - {}", change.value())),
         ChangeTag::Insert => Some(format!("\n    + {}", change.value())),
     });
-    let visible: String = lines.by_ref().take(SHOWN).collect();
+    let visible: String = lines.by_ref().take(MAX_DIFF_LINES).collect();
     match (lines.count(), visible.is_empty()) {
         (0, true) => "\n    (only line endings differ)".to_owned(),
         (0, false) => visible,
@@ -186,19 +186,19 @@ fn changed_lines(base: &str, other: &str) -> String {
 }
 
 /// Normalises `line` for comparison: reduces file paths to their base names and removes quotes.
-pub(super) fn without_places(line: &str) -> String {
+pub(super) fn strip_directories(line: &str) -> String {
     let names = named_files(line).into_iter().filter_map(|file| {
         let name = Path::new(file.name).file_name()?;
         Some((file.name.to_owned(), name.to_string_lossy().into_owned()))
     });
-    renamed(line, &names.collect()).replace(['"', '\''], "")
+    rename_files(line, &names.collect()).replace(['"', '\''], "")
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
 
-    fn own(text: &str, files: &[(&str, Result<&str, &str>)]) -> OwnText {
+    fn local_config(text: &str, files: &[(&str, Result<&str, &str>)]) -> LocalConfig {
         let files = files.iter().map(|(name, result)| v1::OwnFile {
             name: (*name).to_owned(),
             found: Some(match result {
@@ -206,7 +206,7 @@ mod tests {
                 Err(reason) => Found::Fault((*reason).to_owned()),
             }),
         });
-        OwnText {
+        LocalConfig {
             text: text.to_owned(),
             files: files.collect(),
         }
@@ -223,12 +223,12 @@ mod tests {
             ]
         };
         let nodes = [
-            ("lb1", own(text, &files("1\n2\n", Ok("x")))),
-            ("lb2", own(text, &files("1\n3\n", Ok("x")))),
-            ("lb3", own(text, &files("1\n2\n", Err("it is a directory")))),
+            ("lb1", local_config(text, &files("1\n2\n", Ok("x")))),
+            ("lb2", local_config(text, &files("1\n3\n", Ok("x")))),
+            ("lb3", local_config(text, &files("1\n2\n", Err("it is a directory")))),
         ];
         let nodes = nodes.map(|(node, config)| (node.to_owned(), config));
-        let input = take_in(&nodes.into());
+        let input = import_files(&nodes.into());
         let files = [
             ("a.lst", "1\n2\n"),
             ("a-lb2.lst", "1\n3\n"),
@@ -256,11 +256,11 @@ mod tests {
     fn files_are_not_copied_if_a_node_reports_none() {
         let text = "acl a src -f /x/a.lst\n";
         let nodes = [
-            ("lb1", own(text, &[("/x/a.lst", Ok("1"))])),
-            ("lb2", own(text, &[])),
+            ("lb1", local_config(text, &[("/x/a.lst", Ok("1"))])),
+            ("lb2", local_config(text, &[])),
         ];
         let nodes = nodes.map(|(node, config)| (node.to_owned(), config));
-        let input = take_in(&nodes.into());
+        let input = import_files(&nodes.into());
         assert!(input.files.is_empty() && input.texts.values().all(|actual| actual == text));
         assert!(input.remarks.concat().contains("older hafleet"));
     }

@@ -14,20 +14,20 @@ use hafleet_model::spec::{self, KeptFile, Spec, SpecFile};
 use serde::Serialize;
 use tonic::Code;
 
-use super::differences::Parts;
-use super::files::{self, OwnText, TextsWithFiles};
-use super::which::listed;
-use crate::client::{self, Client, answer};
-use crate::commands::import::is_short;
+use super::differences::MergedTemplate;
+use super::files::{self, LocalConfig, MergeInput};
+use super::selection::join_with_and;
+use crate::client::{self, Client, into_message};
+use crate::commands::import::fits_inline;
 use crate::failure::{Exit, Failure};
 use crate::options::Target;
 use crate::print::{self, Printer};
-use crate::question;
+use crate::prompt;
 
 /// A `--settle` argument: the number of a difference, and the node whose version to use.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct Settlement {
-    place: usize,
+    number: usize,
     node: String,
 }
 
@@ -39,7 +39,7 @@ impl FromStr for Settlement {
         let number = parts.and_then(|(number, _)| number.trim().parse().ok());
         match number.zip(parts) {
             Some((number, (_, node))) if number > 0 && !node.trim().is_empty() => Ok(Self {
-                place: number,
+                number,
                 node: node.trim().to_owned(),
             }),
             _ => Err("expected the number of a difference and a node, such as 1=lb1".to_owned()),
@@ -49,7 +49,7 @@ impl FromStr for Settlement {
 
 /// The JSON output of `--merge` and `--settle`.
 #[derive(Serialize)]
-struct Merged {
+struct MergeReport {
     revision: String,
     nodes: Vec<String>,
     /// The number of remaining differences.
@@ -70,7 +70,7 @@ pub(super) async fn merge(
     printer: Printer,
 ) -> Result<(), Failure> {
     let mut client = Client::connect(target).await?;
-    let before = status(&mut client).await?;
+    let before = fleet_status(&mut client).await?;
     let mut local_configs = BTreeMap::new();
     // Query each node directly, because gossip may not yet show its local configuration.
     let live = before
@@ -78,7 +78,7 @@ pub(super) async fn merge(
         .iter()
         .filter(|node| node.liveness() == Liveness::Live && !node.witness);
     for node in live {
-        if let Some(config) = own_text(&mut client, &node.id).await? {
+        if let Some(config) = fetch_local_config(&mut client, &node.id).await? {
             local_configs.insert(node.id.clone(), config);
         }
     }
@@ -88,25 +88,25 @@ pub(super) async fn merge(
         ));
     }
     let nodes: BTreeSet<_> = local_configs.keys().cloned().collect();
-    let TextsWithFiles {
+    let MergeInput {
         texts,
         files,
         remarks,
     } = match leave_files {
-        true => TextsWithFiles::without(local_configs),
-        false => files::take_in(&local_configs),
+        true => MergeInput::without_files(local_configs),
+        false => files::import_files(&local_configs),
     };
-    let template = Parts::of(&texts);
-    let (current, expected) = newest(&mut client).await?;
+    let template = MergedTemplate::merge(&texts);
+    let (current, expected) = current_spec(&mut client).await?;
     let file_names: Vec<_> = files.keys().cloned().collect();
-    if printer.is_for_people() {
-        print::line(&alike(&template, &nodes))?;
+    if printer.is_human_readable() {
+        print::line(&format_comparison(&template, &nodes))?;
         if !file_names.is_empty() {
-            print::line(&coming(&file_names))?;
+            print::line(&format_files_notice(&file_names))?;
         }
     }
     remarks.iter().for_each(|remark| print::note(remark));
-    let mut warnings = passwords(&texts);
+    let mut warnings = password_warnings(&texts);
     if let Some(revision) = &expected {
         warnings.push(format!(
             "This replaces the fleet's current spec, revision {revision}."
@@ -119,12 +119,12 @@ pub(super) async fn merge(
     warnings.extend(
         others.map(|node| format!("{} has no local configuration and will use the most common one.", node.id)),
     );
-    agree(&warnings, skip_prompt, printer)?;
-    let revision = write(
+    confirm_warnings(&warnings, skip_prompt, printer)?;
+    let revision = apply_merged(
         &mut client,
         &template,
         current.as_ref(),
-        of_spec(files),
+        to_spec_files(files),
         expected,
         "merge the nodes' local configurations",
     )
@@ -133,9 +133,9 @@ pub(super) async fn merge(
         let request = client.request(v1::FollowFleetRequest {
             node_id: node.clone(),
         });
-        answer(client.admin.follow_fleet(request).await)?;
+        into_message(client.admin.follow_fleet(request).await)?;
     }
-    let after = followed(&mut client, &nodes, &revision).await?;
+    let after = wait_for_revision(&mut client, &nodes, &revision).await?;
     let pid = |status: &v1::FleetStatus, id: &String| {
         let node = status.nodes.iter().find(|node| node.id == *id)?;
         Some(node.haproxy.as_ref()?.pid)
@@ -143,15 +143,15 @@ pub(super) async fn merge(
     let reloaded = nodes
         .iter()
         .filter(|node| pid(&before, node) != pid(&after, node));
-    let report = Merged {
+    let report = MergeReport {
         revision,
-        places: template.count(),
+        places: template.difference_count(),
         reloaded: reloaded.cloned().collect(),
         nodes: nodes.iter().cloned().collect(),
         files: file_names,
         remarks,
     };
-    printer.answer(&report, |report| told(report, &nodes))
+    printer.print(&report, |report| format_report(report, &nodes))
 }
 
 /// Resolves the given differences and applies the resulting spec.
@@ -162,28 +162,28 @@ pub(super) async fn settle(
 ) -> Result<(), Failure> {
     let mut numbers = BTreeSet::new();
     for settlement in settlements {
-        if !numbers.insert(settlement.place) {
+        if !numbers.insert(settlement.number) {
             return Err(Failure::invalid(format_args!(
                 "difference {} is given more than once; choose one node for it",
-                settlement.place
+                settlement.number
             )));
         }
     }
     let mut client = Client::connect(target).await?;
-    let nodes: BTreeSet<_> = status(&mut client)
+    let nodes: BTreeSet<_> = fleet_status(&mut client)
         .await?
         .nodes
         .into_iter()
         .map(|node| node.id)
         .collect();
-    let (current, expected) = newest(&mut client).await?;
+    let (current, expected) = current_spec(&mut client).await?;
     let template = current.as_ref().and_then(|spec| spec.template.as_ref());
     let template = template.map_or("", String::as_str);
-    let mut merged_template = Parts::read(template);
-    let count = merged_template.count();
+    let mut merged_template = MergedTemplate::parse(template);
+    let count = merged_template.difference_count();
     let mut settlements = settlements.to_vec();
     // Settle from last to first, so that the earlier differences keep their numbers.
-    settlements.sort_by_key(|settlement| std::cmp::Reverse(settlement.place));
+    settlements.sort_by_key(|settlement| std::cmp::Reverse(settlement.number));
     for settlement in &settlements {
         if !nodes.contains(&settlement.node) {
             let node = &settlement.node;
@@ -191,30 +191,30 @@ pub(super) async fn settle(
                 "the fleet has no node {node}"
             )));
         }
-        if !merged_template.settle(settlement.place, &settlement.node) {
+        if !merged_template.settle(settlement.number, &settlement.node) {
             return Err(Failure::invalid(format_args!(
                 "there is no difference {}; the spec has {count}",
-                settlement.place
+                settlement.number
             )));
         }
     }
     let arguments: Vec<_> = settlements
         .iter()
         .rev()
-        .map(|settlement| format!("{}={}", settlement.place, settlement.node))
+        .map(|settlement| format!("{}={}", settlement.number, settlement.node))
         .collect();
     let comment = format!("settled {}", arguments.join(" "));
     // Drop the files that are no longer referenced.
     let mut files = current.as_ref().map(|spec| spec.files.clone());
     let files = files.get_or_insert_default();
-    let settled = merged_template.template();
+    let settled = merged_template.to_template();
     let names = |text| BTreeSet::from_iter(named_files(text).into_iter().map(|file| file.name));
     let unreferenced: BTreeSet<_> = &names(template) - &names(&settled);
     files.retain(|name, _| !unreferenced.contains(name.as_str()));
-    let report = Merged {
+    let report = MergeReport {
         files: files.keys().cloned().collect(),
         remarks: Vec::new(),
-        revision: write(
+        revision: apply_merged(
             &mut client,
             &merged_template,
             current.as_ref(),
@@ -223,14 +223,14 @@ pub(super) async fn settle(
             &comment,
         )
         .await?,
-        places: merged_template.count(),
+        places: merged_template.difference_count(),
         reloaded: Vec::new(),
         nodes: nodes.iter().cloned().collect(),
     };
-    printer.answer(&report, |report| {
+    printer.print(&report, |report| {
         let remaining = match report.places {
             0 => "All nodes have the same configuration.".to_owned(),
-            _ => format!("Remaining differences:{}", merged_template.shown(&nodes)),
+            _ => format!("Remaining differences:{}", merged_template.format_differences(&nodes)),
         };
         format!(
             "Revision {} is now the fleet's spec. {remaining}",
@@ -239,17 +239,17 @@ pub(super) async fn settle(
     })
 }
 
-async fn status(client: &mut Client) -> Result<v1::FleetStatus, Failure> {
+async fn fleet_status(client: &mut Client) -> Result<v1::FleetStatus, Failure> {
     let request = client.request(v1::GetStatusRequest::default());
-    answer(client.admin.get_status(request).await)
+    into_message(client.admin.get_status(request).await)
 }
 
 /// Fetches the local haproxy.cfg of `node`, if it has one.
-async fn own_text(client: &mut Client, node: &str) -> Result<Option<OwnText>, Failure> {
+async fn fetch_local_config(client: &mut Client, node: &str) -> Result<Option<LocalConfig>, Failure> {
     let request = client.request(v1::GetOwnConfigurationRequest {
         node_id: node.to_owned(),
     });
-    let response = answer(client.admin.get_own_configuration(request).await)?;
+    let response = into_message(client.admin.get_own_configuration(request).await)?;
     if response.spec.is_empty() {
         return Ok(None);
     }
@@ -259,7 +259,7 @@ async fn own_text(client: &mut Client, node: &str) -> Result<Option<OwnText>, Fa
             "cannot merge the local configuration of {node}, because it is not a haproxy.cfg"
         )));
     };
-    Ok(Some(OwnText {
+    Ok(Some(LocalConfig {
         text,
         files: response.files,
     }))
@@ -267,12 +267,12 @@ async fn own_text(client: &mut Client, node: &str) -> Result<Option<OwnText>, Fa
 
 /// Converts `files` to spec entries. Short files are inlined; long files are referenced by digest, and their contents
 /// are returned separately.
-fn of_spec(
+fn to_spec_files(
     files: BTreeMap<String, String>,
 ) -> (BTreeMap<String, SpecFile>, HashMap<String, String>) {
     let (mut entries, mut contents) = (BTreeMap::new(), HashMap::new());
     for (name, content) in files {
-        let entry = match is_short(&content) {
+        let entry = match fits_inline(&content) {
             true => SpecFile::Text(content.into()),
             false => {
                 let sha256 = Some(Digest::of(content.as_bytes()));
@@ -286,7 +286,7 @@ fn of_spec(
 }
 
 /// Fetches the fleet's spec and its revision, if it has one.
-async fn newest(client: &mut Client) -> Result<(Option<Spec>, Option<String>), Failure> {
+async fn current_spec(client: &mut Client) -> Result<(Option<Spec>, Option<String>), Failure> {
     let request = client.request(v1::GetSpecRequest::default());
     match client.admin.get_spec(request).await {
         Ok(current) => {
@@ -302,27 +302,27 @@ async fn newest(client: &mut Client) -> Result<(Option<Spec>, Option<String>), F
 
 /// Applies `merged` as the fleet's spec and returns the new revision. The [`Spec::preserved_sections`] of
 /// `current` are kept.
-async fn write(
+async fn apply_merged(
     client: &mut Client,
-    merged: &Parts,
+    merged: &MergedTemplate,
     current: Option<&Spec>,
     (files, contents): (BTreeMap<String, SpecFile>, HashMap<String, String>),
     expected: Option<String>,
     comment: &str,
 ) -> Result<String, Failure> {
     let spec = merged_spec(merged, current, files);
-    let text = text_of(&spec)?;
+    let text = serialize_spec(&spec)?;
     let request = client.request(v1::ApplySpecRequest {
         spec: text,
         expected_revision: expected.unwrap_or_default(),
         comment: comment.to_owned(),
         force_without_majority: false,
-        spent: client::spent(),
+        spent: client::elapsed_since_start(),
         files: contents,
         now: true,
         ..v1::ApplySpecRequest::default()
     });
-    let response = answer(client.admin.apply_spec(request).await)?;
+    let response = into_message(client.admin.apply_spec(request).await)?;
     if !response.committed {
         Failure::not_committed(response.stored_by.len(), response.known_nodes, false)?;
     }
@@ -331,16 +331,16 @@ async fn write(
 
 /// Builds the spec that replaces `current`.
 fn merged_spec(
-    merged: &Parts,
+    merged: &MergedTemplate,
     current: Option<&Spec>,
     mut files: BTreeMap<String, SpecFile>,
 ) -> Spec {
     let mut spec = current.unwrap_or(&Spec::default()).preserved_sections();
     files.append(&mut spec.files);
     spec.files = files;
-    let template = merged.template();
+    let template = merged.to_template();
     // Without conditionals or escaped tags, the template is a plain haproxy.cfg.
-    match merged.count() == 0 && !template.contains("{{ \"") {
+    match merged.difference_count() == 0 && !template.contains("{{ \"") {
         true => spec.haproxy_cfg = Some(template),
         false => spec.template = Some(template),
     }
@@ -348,9 +348,9 @@ fn merged_spec(
 }
 
 /// Serialises a spec with a template or haproxy.cfg as readable YAML, or as JSON if the YAML would not round-trip.
-fn text_of(spec: &Spec) -> Result<String, Failure> {
+fn serialize_spec(spec: &Spec) -> Result<String, Failure> {
     if let (Some(configuration), true) = (&spec.haproxy_cfg, spec.files.is_empty()) {
-        return Ok(spec::of_haproxy_cfg(configuration, spec));
+        return Ok(spec::wrap_haproxy_cfg(configuration, spec));
     }
     let mut text = spec.preserved_sections_yaml();
     if !spec.files.is_empty() {
@@ -379,14 +379,14 @@ fn text_of(spec: &Spec) -> Result<String, Failure> {
 }
 
 /// Waits until `nodes` run `revision`.
-async fn followed(
+async fn wait_for_revision(
     client: &mut Client,
     nodes: &BTreeSet<String>,
     revision: &str,
 ) -> Result<v1::FleetStatus, Failure> {
     let deadline = tokio::time::Instant::now() + std::time::Duration::from_secs(20);
     loop {
-        let status = status(client).await?;
+        let status = fleet_status(client).await?;
         let runs_revision = |node: &&v1::NodeStatus| {
             let apply = node.apply.clone().unwrap_or_default();
             let is_applied = apply.state() == v1::apply_status::State::Applied;
@@ -414,22 +414,22 @@ async fn followed(
 }
 
 /// Prints `warnings` and, if there are any, prompts for confirmation.
-fn agree(warnings: &[String], skip_prompt: bool, printer: Printer) -> Result<(), Failure> {
+fn confirm_warnings(warnings: &[String], skip_prompt: bool, printer: Printer) -> Result<(), Failure> {
     if warnings.is_empty() || skip_prompt {
         warnings.iter().for_each(|warning| print::note(warning));
         return Ok(());
     }
     let text = warnings.join("\n");
-    if !printer.can_ask() {
+    if !printer.can_prompt() {
         let message = format!("{text}\nNothing was changed; pass --yes to continue");
         return Err(Failure::new(Exit::Refused, message));
     }
     print::note(&text);
-    question::confirm("Apply the merged spec?")
+    prompt::confirm("Apply the merged spec?")
 }
 
 /// Warns about passwords in `texts`, which every viewer could read in the spec.
-fn passwords(texts: &BTreeMap<String, String>) -> Vec<String> {
+fn password_warnings(texts: &BTreeMap<String, String>) -> Vec<String> {
     let mut directives = BTreeSet::new();
     for line in texts.values().flat_map(|text| text.lines()) {
         let words = split(line);
@@ -447,38 +447,38 @@ fn passwords(texts: &BTreeMap<String, String>) -> Vec<String> {
         true => Vec::new(),
         false => vec![format!(
             "The spec contains passwords that viewers will be able to read: {}.",
-            listed(&directives)
+            join_with_and(&directives)
         )],
     }
 }
 
-fn alike(merged: &Parts, nodes: &BTreeSet<String>) -> String {
-    let names = listed(&nodes.iter().cloned().collect::<Vec<_>>());
-    match (merged.count(), nodes.len()) {
+fn format_comparison(merged: &MergedTemplate, nodes: &BTreeSet<String>) -> String {
+    let names = join_with_and(&nodes.iter().cloned().collect::<Vec<_>>());
+    match (merged.difference_count(), nodes.len()) {
         (0, 1) => format!("{names} has a local configuration."),
         (0, _) => format!("{names} have the same configuration."),
         (1, _) => format!(
             "{names} have the same configuration, with 1 difference:{}",
-            merged.shown(nodes)
+            merged.format_differences(nodes)
         ),
         (count, _) => format!(
             "{names} have the same configuration, with {count} differences:{}",
-            merged.shown(nodes)
+            merged.format_differences(nodes)
         ),
     }
 }
 
 /// Formats the notice that files will be copied into the spec.
-fn coming(names: &[String]) -> String {
+fn format_files_notice(names: &[String]) -> String {
     format!(
         "{} {} copied into the spec. HAProxy reloads once and no longer reads the local files. If \
          local programs update them, pass --leave-files.",
-        listed(names),
+        join_with_and(names),
         if names.len() == 1 { "is" } else { "are" },
     )
 }
 
-fn told(report: &Merged, nodes: &BTreeSet<String>) -> String {
+fn format_report(report: &MergeReport, nodes: &BTreeSet<String>) -> String {
     let mut text = format!("Revision {} is now the fleet's spec.", report.revision);
     if report.places > 0 {
         text.push_str(" Each node keeps its own version of the differences.");
@@ -522,7 +522,7 @@ mod tests {
                     files,
                     ..Spec::default()
                 };
-                let text = text_of(&spec).unwrap();
+                let text = serialize_spec(&spec).unwrap();
                 assert!(text.starts_with("version:"), "{text}");
                 assert_eq!(spec::load(&text).unwrap().spec, spec);
             }
@@ -537,8 +537,8 @@ tests: [{url: 'http://a/', backend: b}]";
         let current = spec::load(text).unwrap().spec;
         let map = ("a.map".to_owned(), SpecFile::Text("a b\n".into()));
         for files in [BTreeMap::new(), BTreeMap::from([map])] {
-            let merged = merged_spec(&Parts::read("global\n"), Some(&current), files);
-            let text = text_of(&merged).unwrap();
+            let merged = merged_spec(&MergedTemplate::parse("global\n"), Some(&current), files);
+            let text = serialize_spec(&merged).unwrap();
             assert!(text.starts_with("version:"), "{text}");
             let written = spec::load(&text).unwrap().spec;
             assert_eq!(written.addresses, current.addresses);
@@ -551,7 +551,7 @@ tests: [{url: 'http://a/', backend: b}]";
         let text =
             "listen s\n  stats auth ada:secret\nuserlist u\n  user bob insecure-password hush\n";
         let texts = [("lb1".to_owned(), text.to_owned())].into();
-        let warning = passwords(&texts).concat();
+        let warning = password_warnings(&texts).concat();
         assert!(warning.contains("`stats auth` and `user bob`"), "{warning}");
         assert!(!warning.contains("secret") && !warning.contains("hush"));
     }
@@ -559,7 +559,7 @@ tests: [{url: 'http://a/', backend: b}]";
     #[test]
     fn settlement_requires_a_number_and_a_node() {
         let expected = Settlement {
-            place: 1,
+            number: 1,
             node: "lb1".to_owned(),
         };
         assert_eq!("1=lb1".parse(), Ok(expected));

@@ -8,16 +8,16 @@
 pub(crate) mod args;
 mod differences;
 mod files;
-mod look;
+mod inspection;
 pub(crate) mod merge;
-mod obstacles;
-mod places;
+mod preflight;
+mod files_dir;
 mod record;
-mod setting;
-mod states;
-mod text;
+mod agent_config;
+mod server_states;
+mod defaults;
 mod undo;
-mod which;
+mod selection;
 
 use std::path::PathBuf;
 use std::time::Duration;
@@ -25,25 +25,25 @@ use std::time::Duration;
 use anyhow::Context as _;
 use hafleet_agent::Config;
 use hafleet_haproxy::is_in_use;
-use hafleet_haproxy::serving::Serving;
+use hafleet_haproxy::instances::HaproxyInstance;
 use serde::Serialize;
 
 use self::args::AdoptArgs;
-use self::look::Look;
-use self::record::Record;
-use self::states::{States, text_of};
-use self::which::{listed, on_ports};
+use self::inspection::Inspection;
+use self::record::AdoptionRecord;
+use self::server_states::{ServerStates, read_lossy};
+use self::selection::{join_with_and, format_ports};
 use crate::failure::{Exit, Failure};
 use crate::options::Target;
 use crate::print::{self, Printer};
-use crate::{question, systemd};
+use crate::{prompt, systemd};
 
 /// The time allowed for ports and server states to recover after the reload.
-const SERVERS_COME_BACK: Duration = Duration::from_secs(5);
+const RECOVERY_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// The JSON output of `adopt`.
 #[derive(Serialize)]
-struct Adopted {
+struct AdoptionReport {
     name: String,
     version: String,
     ports: Vec<u16>,
@@ -85,13 +85,13 @@ pub(crate) async fn run(
     if args.undo {
         return undo::run(args, &config, printer).await;
     }
-    if let Some(record) = Record::read(&config.data_dir)? {
+    if let Some(record) = AdoptionRecord::read(&config.data_dir)? {
         return Err(Failure::new(
             Exit::Refused,
             format!(
                 "{} was already adopted on {}. To revert: hafleet adopt --undo",
                 record.name,
-                date(record.at)
+                format_date(record.at)
             ),
         ));
     }
@@ -99,25 +99,25 @@ pub(crate) async fn run(
 }
 
 async fn adopt(args: &AdoptArgs, config: &Config, printer: Printer) -> Result<(), Failure> {
-    systemd::program_for_unit()?;
-    let mut inspection = Look::take(args).await?;
+    systemd::binary_for_new_unit()?;
+    let mut inspection = Inspection::run(args).await?;
     let old_agent_toml =
         std::fs::read_to_string(&args.config).with_context(|| args.config.display().to_string())?;
-    let new_agent_toml = setting::with_haproxy(&old_agent_toml, &inspection)?;
-    let new_config = setting::read(&args.config, &new_agent_toml)?;
-    let rendered = inspection.check(&new_config).await?;
-    if is_agent_left(config) {
+    let new_agent_toml = agent_config::with_haproxy(&old_agent_toml, &inspection)?;
+    let new_config = agent_config::parse(&args.config, &new_agent_toml)?;
+    let rendered = inspection.validate(&new_config).await?;
+    if is_unmanaged_agent_running(config) {
         let blocker = "the hafleet agent is running; stop it until the adoption is complete".to_owned();
-        inspection.obstacles.push(blocker);
+        inspection.blockers.push(blocker);
     }
-    if printer.is_for_people() {
+    if printer.is_human_readable() {
         print::line(&inspection.title())?;
     }
-    if !inspection.obstacles.is_empty() {
-        return Err(in_the_way(&inspection.obstacles));
+    if !inspection.blockers.is_empty() {
+        return Err(preflight_failure(&inspection.blockers));
     }
-    let is_dry_run = args.dry_run || !(args.yes || printer.can_ask());
-    let mut report = Adopted {
+    let is_dry_run = args.dry_run || !(args.yes || printer.can_prompt());
+    let mut report = AdoptionReport {
         name: inspection.name.clone(),
         version: inspection.version.clone(),
         ports: inspection.serving.ports().into_iter().collect(),
@@ -128,62 +128,62 @@ async fn adopt(args: &AdoptArgs, config: &Config, printer: Printer) -> Result<()
         changed: false,
     };
     if is_dry_run {
-        return printer.answer(&report, |_| dry_run(&inspection, &rendered));
+        return printer.print(&report, |_| format_dry_run(&inspection, &rendered));
     }
-    if printer.is_for_people() {
-        print::line(&intentions(&inspection, &rendered))?;
+    if printer.is_human_readable() {
+        print::line(&format_plan(&inspection, &rendered))?;
     }
     if !args.yes {
-        question::confirm("Adopt this HAProxy now?")?;
+        prompt::confirm("Adopt this HAProxy now?")?;
     }
 
-    let was_active = systemd::is_there() && systemd::is_active(systemd::AGENT);
-    let mut record = Record {
+    let was_active = systemd::is_booted() && systemd::is_active(systemd::AGENT_UNIT);
+    let mut record = AdoptionRecord {
         version: 1,
         at: jiff::Timestamp::now().as_second(),
         name: inspection.name.clone(),
         text: inspection.text.clone(),
-        link: inspection.places.link.as_ref().map(|(link, _)| link.clone()),
+        link: inspection.files_dir.link.as_ref().map(|(link, _)| link.clone()),
         agent_file: (args.config.clone(), old_agent_toml),
-        ..Record::default()
+        ..AdoptionRecord::default()
     };
     for file in &inspection.files {
-        record.add(file)?;
+        record.back_up(file)?;
     }
     record.write(&config.data_dir)?;
     if was_active {
-        systemd::order(&["stop", systemd::AGENT])?;
+        systemd::systemctl(&["stop", systemd::AGENT_UNIT])?;
     }
     match take_over(&inspection, &new_config, &record).await {
         Ok(pid) => report.pid = pid,
         Err(failure) => {
             record.restore_files()?;
             record.remove_link()?;
-            Record::remove(&config.data_dir)?;
+            AdoptionRecord::remove(&config.data_dir)?;
             if was_active {
-                systemd::order(&["start", systemd::AGENT])?;
+                systemd::systemctl(&["start", systemd::AGENT_UNIT])?;
             }
             return Err(failure);
         }
     }
-    setting::write(&args.config, &new_agent_toml)?;
+    agent_config::write(&args.config, &new_agent_toml)?;
     let start_result = start_agent(&inspection, &mut record).await;
     record.write(&config.data_dir)?;
     report.kept = record.files.into_iter().map(|(_, backup)| backup).collect();
     report.changed = true;
-    let summary = as_before(&inspection).await;
-    printer.answer(&report, |_| {
+    let summary = verify_recovery(&inspection).await;
+    printer.print(&report, |_| {
         format!("{summary}\nTo revert: hafleet adopt --undo")
     })?;
     start_result
 }
 
 /// Reloads HAProxy with its existing configuration under hafleet's management, and returns the new PID.
-async fn take_over(inspection: &Look, config: &Config, record: &Record) -> Result<u32, Failure> {
-    inspection.places.make()?;
+async fn take_over(inspection: &Inspection, config: &Config, record: &AdoptionRecord) -> Result<u32, Failure> {
+    inspection.files_dir.create()?;
     record.join_files(&inspection.text)?;
-    let out_of_service = inspection.only_shown.clone();
-    let adoption = hafleet_agent::take_over(config, &inspection.text, author(), out_of_service).await;
+    let out_of_service = inspection.stats_page_states.clone();
+    let adoption = hafleet_agent::adopt_haproxy(config, &inspection.text, author(), out_of_service).await;
     adoption.map(|adoption| adoption.pid).map_err(|error| {
         let message = format!("adoption failed; HAProxy keeps serving its original configuration: {error}");
         Failure::new(Exit::Failed, message)
@@ -191,8 +191,8 @@ async fn take_over(inspection: &Look, config: &Config, record: &Record) -> Resul
 }
 
 /// Returns whether an agent is running that this command cannot stop, because the machine has no systemd.
-fn is_agent_left(config: &Config) -> bool {
-    !systemd::is_there() && is_in_use(&config.haproxy.files_in(&config.data_dir))
+fn is_unmanaged_agent_running(config: &Config) -> bool {
+    !systemd::is_booted() && is_in_use(&config.haproxy.files_in(&config.data_dir))
 }
 
 /// Returns the author to record for the node's local configuration.
@@ -204,25 +204,25 @@ fn author() -> String {
 }
 
 /// Starts the agent service, after granting it the privileges that it needs to manage the adopted HAProxy.
-async fn start_agent(inspection: &Look, record: &mut Record) -> Result<(), Failure> {
-    if !systemd::is_there() {
+async fn start_agent(inspection: &Inspection, record: &mut AdoptionRecord) -> Result<(), Failure> {
+    if !systemd::is_booted() {
         print::note(
             "This machine has no systemd. Start the agent, and configure it to start at boot: hafleet agent",
         );
         return Ok(());
     }
     systemd::install_agent()?;
-    let property_is = |name: &str, values: &[&str]| values.contains(&&*systemd::property(systemd::AGENT, name));
+    let property_is = |name: &str, values: &[&str]| values.contains(&&*systemd::property(systemd::AGENT_UNIT, name));
     if !property_is("User", &["", "root", "0"]) || !property_is("ProtectSystem", &["", "no"]) {
-        let text = setting::rights(inspection);
-        record.drop_in = Some(systemd::add_to(systemd::AGENT, "adopted.conf", &text)?);
-        systemd::vrrp_as_root()?;
-        systemd::order(&["daemon-reload"])?;
+        let text = agent_config::privileges_drop_in(inspection);
+        record.drop_in = Some(systemd::write_drop_in(systemd::AGENT_UNIT, "adopted.conf", &text)?);
+        systemd::run_vrrp_as_root()?;
+        systemd::systemctl(&["daemon-reload"])?;
     }
     systemd::start_agent().await
 }
 
-fn in_the_way(blockers: &[String]) -> Failure {
+fn preflight_failure(blockers: &[String]) -> Failure {
     let heading = match blockers.len() {
         1 => "Nothing was changed. Fix this problem first:".to_owned(),
         count => format!("Nothing was changed. Fix these {count} problems first:"),
@@ -235,11 +235,11 @@ fn in_the_way(blockers: &[String]) -> Failure {
 }
 
 /// Formats the planned changes for the confirmation prompt. `rendered` is the new haproxy.cfg.
-fn intentions(inspection: &Look, rendered: &str) -> String {
+fn format_plan(inspection: &Inspection, rendered: &str) -> String {
     let backups: Vec<_> = inspection
         .files
         .iter()
-        .map(|path| record::kept_name(path))
+        .map(|path| record::backup_name(path))
         .collect();
     let original = inspection
         .file
@@ -256,7 +256,7 @@ fn intentions(inspection: &Look, rendered: &str) -> String {
         ),
         _ => format!(
             "hafleet will\n  back up these files as {}\n  merge them into {}\n",
-            listed(&backups),
+            join_with_and(&backups),
             first.unwrap_or_default()
         ),
     };
@@ -267,7 +267,7 @@ fn intentions(inspection: &Look, rendered: &str) -> String {
     text
 }
 
-fn dry_run(inspection: &Look, rendered: &str) -> String {
+fn format_dry_run(inspection: &Inspection, rendered: &str) -> String {
     let mut text = "hafleet would back up the configuration, reload HAProxy once, and add these lines:\n  at the top\n".to_owned();
     let header = rendered.lines().take_while(|line| !line.is_empty());
     let header = header.filter(|line| !line.trim_start().starts_with("# ") || line.starts_with('#'));
@@ -285,30 +285,30 @@ fn dry_run(inspection: &Look, rendered: &str) -> String {
 
 /// Waits up to [`RECOVERY_TIMEOUT`] for the ports and server states to match those before the adoption, and summarises
 /// the result.
-async fn as_before(inspection: &Look) -> String {
-    let deadline = tokio::time::Instant::now() + SERVERS_COME_BACK;
+async fn verify_recovery(inspection: &Inspection) -> String {
+    let deadline = tokio::time::Instant::now() + RECOVERY_TIMEOUT;
     let (mut missing, mut unchanged) = (Vec::new(), None);
     while tokio::time::Instant::now() < deadline {
-        let current = inspection.serving.as_it_is_now();
-        let ports = current.as_ref().map(Serving::ports).unwrap_or_default();
+        let current = inspection.serving.rediscover();
+        let ports = current.as_ref().map(HaproxyInstance::ports).unwrap_or_default();
         let previous_ports = inspection.serving.ports();
         missing = previous_ports.difference(&ports).map(u16::to_string).collect();
         // hafleet's runtime socket exists by now, even if HAProxy had none before.
-        let text = inspection.files.first().map(|first| text_of(first));
+        let text = inspection.files.first().map(|first| read_lossy(first));
         let servers = match &current {
-            Some(current) => States::of(current, &text.unwrap_or_default()).await,
+            Some(current) => ServerStates::query(current, &text.unwrap_or_default()).await,
             None => None,
         };
         let before = inspection.servers.as_ref();
-        unchanged = before.zip(servers).map(|(before, current)| before.alike(&current));
+        unchanged = before.zip(servers).map(|(before, current)| before.count_unchanged(&current));
         if missing.is_empty() && unchanged.is_none_or(|(unchanged, total)| unchanged == total) {
             break;
         }
         tokio::time::sleep(Duration::from_millis(50)).await;
     }
     let ports = match missing.is_empty() {
-        true => format!("HAProxy is still running{}", on_ports(&inspection.serving)),
-        false => format!("HAProxy no longer listens on {}", listed(&missing)),
+        true => format!("HAProxy is still running{}", format_ports(&inspection.serving)),
+        false => format!("HAProxy no longer listens on {}", join_with_and(&missing)),
     };
     match unchanged {
         Some((unchanged, total)) => format!("{ports}; {unchanged} of {total} servers kept their state."),
@@ -317,7 +317,7 @@ async fn as_before(inspection: &Look) -> String {
 }
 
 /// Formats a Unix timestamp as a date.
-fn date(seconds: i64) -> String {
+fn format_date(seconds: i64) -> String {
     let at = jiff::Timestamp::from_second(seconds).unwrap_or_default();
     at.strftime("%-d %B %Y").to_string()
 }

@@ -9,11 +9,11 @@ use hafleet_kit::file;
 use serde::{Deserialize, Serialize};
 
 /// The suffix of backups, which hafleet never deletes.
-const KEPT: &str = "before-hafleet";
+const BACKUP_SUFFIX: &str = "before-hafleet";
 
 /// The content of `adopted.json` in the agent's data directory.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub(super) struct Record {
+pub(super) struct AdoptionRecord {
     /// The format version, currently 1.
     pub(super) version: u32,
     /// The time of the adoption, in Unix seconds.
@@ -36,7 +36,7 @@ pub(super) struct Record {
     pub(super) link: Option<PathBuf>,
 }
 
-impl Record {
+impl AdoptionRecord {
     fn path(data_dir: &Path) -> PathBuf {
         data_dir.join("adopted.json")
     }
@@ -55,7 +55,7 @@ impl Record {
     pub(super) fn write(&self, data_dir: &Path) -> anyhow::Result<()> {
         let path = Self::path(data_dir);
         let text = serde_json::to_vec_pretty(self)?;
-        file::make_directory(data_dir).with_context(|| data_dir.display().to_string())?;
+        file::create_dir_all(data_dir).with_context(|| data_dir.display().to_string())?;
         file::write(&path, &text, file::PRIVATE).with_context(|| path.display().to_string())
     }
 
@@ -65,11 +65,11 @@ impl Record {
     }
 
     /// Backs up `path` and adds it to the record.
-    pub(super) fn add(&mut self, path: &Path) -> anyhow::Result<()> {
+    pub(super) fn back_up(&mut self, path: &Path) -> anyhow::Result<()> {
         if let Ok(link_target) = fs::read_link(path) {
             self.links.push((path.to_owned(), link_target));
         }
-        self.files.push((path.to_owned(), keep(path)?));
+        self.files.push((path.to_owned(), create_backup(path)?));
         Ok(())
     }
 
@@ -81,12 +81,12 @@ impl Record {
             let mut links = self.links.iter();
             if let Some((_, link_target)) = links.find(|(link, _)| link == path) {
                 if !path.is_symlink() {
-                    file::point_to(link_target, path).with_context(|| path.display().to_string())?;
+                    file::create_symlink(link_target, path).with_context(|| path.display().to_string())?;
                 }
                 continue;
             }
-            let (text, metadata) = read(backup)?;
-            put(path, &text, &metadata)?;
+            let (text, metadata) = read_with_metadata(backup)?;
+            write_with_metadata(path, &text, &metadata)?;
         }
         Ok(())
     }
@@ -109,8 +109,8 @@ impl Record {
         if others.is_empty() {
             return Ok(());
         }
-        let (_, metadata) = read(backup)?;
-        put(first, text.as_bytes(), &metadata)?;
+        let (_, metadata) = read_with_metadata(backup)?;
+        write_with_metadata(first, text.as_bytes(), &metadata)?;
         for (path, _) in others {
             file::remove(path).with_context(|| path.display().to_string())?;
         }
@@ -120,12 +120,12 @@ impl Record {
 
 /// Copies `path` to an unused backup name in the same directory, or reuses an identical backup. Returns the backup's
 /// path.
-fn keep(path: &Path) -> anyhow::Result<PathBuf> {
-    let (text, metadata) = read(path)?;
+fn create_backup(path: &Path) -> anyhow::Result<PathBuf> {
+    let (text, metadata) = read_with_metadata(path)?;
     let mut number = 1;
     loop {
         let mut name = path.as_os_str().to_owned();
-        name.push(format!(".{KEPT}"));
+        name.push(format!(".{BACKUP_SUFFIX}"));
         if number > 1 {
             name.push(format!("-{number}"));
         }
@@ -134,7 +134,7 @@ fn keep(path: &Path) -> anyhow::Result<PathBuf> {
             Ok(existing) if existing == text => return Ok(backup),
             Ok(_) => number += 1,
             Err(error) if error.kind() == io::ErrorKind::NotFound => {
-                put(&backup, &text, &metadata)?;
+                write_with_metadata(&backup, &text, &metadata)?;
                 return Ok(backup);
             }
             Err(error) => return Err(error).with_context(|| backup.display().to_string()),
@@ -143,13 +143,13 @@ fn keep(path: &Path) -> anyhow::Result<PathBuf> {
 }
 
 /// Returns the default file name of the backup of `path`.
-pub(super) fn kept_name(path: &Path) -> String {
+pub(super) fn backup_name(path: &Path) -> String {
     let name = path.file_name().unwrap_or_default().to_string_lossy();
-    format!("{name}.{KEPT}")
+    format!("{name}.{BACKUP_SUFFIX}")
 }
 
 /// Reads a file's content and metadata through one handle, so that both belong to the same file even if it is replaced.
-fn read(path: &Path) -> anyhow::Result<(Vec<u8>, Metadata)> {
+fn read_with_metadata(path: &Path) -> anyhow::Result<(Vec<u8>, Metadata)> {
     let read = || -> io::Result<(Vec<u8>, Metadata)> {
         let mut file = File::open(path)?;
         let mut text = Vec::new();
@@ -160,7 +160,7 @@ fn read(path: &Path) -> anyhow::Result<(Vec<u8>, Metadata)> {
 }
 
 /// Writes `path` with the owner and permissions in `metadata`.
-fn put(path: &Path, text: &[u8], metadata: &Metadata) -> anyhow::Result<()> {
+fn write_with_metadata(path: &Path, text: &[u8], metadata: &Metadata) -> anyhow::Result<()> {
     file::write_like(path, text, metadata).with_context(|| path.display().to_string())
 }
 
@@ -176,12 +176,12 @@ mod tests {
         fs::write(path("shop.cfg"), "two\n").unwrap();
         fs::write(path("elsewhere"), "three\n").unwrap();
         std::os::unix::fs::symlink("elsewhere", path("linked.cfg")).unwrap();
-        let mut record = Record {
+        let mut record = AdoptionRecord {
             version: 1,
-            ..Record::default()
+            ..AdoptionRecord::default()
         };
         for name in ["haproxy.cfg", "shop.cfg", "linked.cfg"] {
-            record.add(&path(name)).unwrap();
+            record.back_up(&path(name)).unwrap();
         }
         let files = record.files.clone();
         assert_eq!(files[0].1, path("haproxy.cfg.before-hafleet"));
@@ -191,10 +191,10 @@ mod tests {
         assert!(!path("shop.cfg").exists() && !path("linked.cfg").is_symlink());
         // A second adoption with different content must not overwrite the first backup.
         assert_eq!(
-            keep(&path("haproxy.cfg")).unwrap(),
+            create_backup(&path("haproxy.cfg")).unwrap(),
             path("haproxy.cfg.before-hafleet-2")
         );
-        let record = Record::read(dir.path()).unwrap().unwrap();
+        let record = AdoptionRecord::read(dir.path()).unwrap().unwrap();
         record.restore_files().unwrap();
         assert_eq!(fs::read_to_string(path("haproxy.cfg")).unwrap(), "one\n");
         assert_eq!(fs::read_to_string(path("shop.cfg")).unwrap(), "two\n");
@@ -203,6 +203,6 @@ mod tests {
             Path::new("elsewhere")
         );
         assert_eq!(fs::read_to_string(path("linked.cfg")).unwrap(), "three\n");
-        assert_eq!(keep(&path("shop.cfg")).unwrap(), files[1].1);
+        assert_eq!(create_backup(&path("shop.cfg")).unwrap(), files[1].1);
     }
 }

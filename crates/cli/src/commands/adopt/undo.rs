@@ -7,7 +7,7 @@ use std::time::Duration;
 use anyhow::Context as _;
 use hafleet_agent::Config;
 use hafleet_haproxy::runtime::{AdminState, Command as Words};
-use hafleet_haproxy::serving::Serving;
+use hafleet_haproxy::instances::HaproxyInstance;
 use hafleet_haproxy::{ProcessMode, RuntimeSocket};
 use hafleet_kit::file;
 use rustix::process::{Pid, Signal, kill_process};
@@ -15,24 +15,24 @@ use serde::Serialize;
 use similar::{ChangeTag, TextDiff};
 
 use super::args::AdoptArgs;
-use super::files::without_places;
-use super::record::Record;
-use super::states::{States, text_of};
-use super::which::on_ports;
-use super::{date, setting};
+use super::files::strip_directories;
+use super::record::AdoptionRecord;
+use super::server_states::{ServerStates, read_lossy};
+use super::selection::format_ports;
+use super::{format_date, agent_config};
 use crate::failure::{Exit, Failure};
 use crate::print::{self, Printer};
-use crate::{question, systemd};
+use crate::{prompt, systemd};
 
 /// The maximum number of discarded lines to show.
-const SHOWN: usize = 20;
+const MAX_LOST_LINES: usize = 20;
 /// The number of consecutive matching responses after which the old process is assumed to have stopped responding.
-const AGREEING: usize = 5;
-const RELOAD: Duration = Duration::from_secs(15);
+const REQUIRED_CONFIRMATIONS: usize = 5;
+const RELOAD_TIMEOUT: Duration = Duration::from_secs(15);
 
 /// The JSON output of `adopt --undo`.
 #[derive(Serialize)]
-struct Undone {
+struct UndoReport {
     name: String,
     /// The lines that were added after the adoption and are now discarded.
     lost: Vec<String>,
@@ -43,12 +43,12 @@ pub(super) async fn run(
     config: &Config,
     printer: Printer,
 ) -> Result<(), Failure> {
-    let Some(record) = Record::read(&config.data_dir)? else {
+    let Some(record) = AdoptionRecord::read(&config.data_dir)? else {
         return Err(Failure::invalid(
             "nothing to undo: no HAProxy was adopted on this machine",
         ));
     };
-    if super::is_agent_left(config) {
+    if super::is_unmanaged_agent_running(config) {
         return Err(Failure::new(
             Exit::Refused,
             "the hafleet agent is running; stop and disable it first",
@@ -58,84 +58,84 @@ pub(super) async fn run(
         return Err(Failure::invalid("the adoption record lists no files"));
     };
     let current = std::fs::read_to_string(first).with_context(|| first.display().to_string())?;
-    let lost = later(&record.text, &current);
-    let serving = Serving::find()
+    let lost = added_since_adoption(&record.text, &current);
+    let serving = HaproxyInstance::find()
         .into_iter()
-        .find(|candidate| candidate.reads(first) && candidate.is_haproxy());
+        .find(|candidate| candidate.reads(first) && candidate.is_trusted());
     let servers = match &serving {
-        Some(serving) => States::of(serving, &current).await,
+        Some(serving) => ServerStates::query(serving, &current).await,
         None => None,
     };
-    let out_of_service = servers.as_ref().map(States::out_of_service);
+    let out_of_service = servers.as_ref().map(ServerStates::out_of_service);
     let out_of_service = out_of_service.unwrap_or_default();
-    let original = text_of(backup);
+    let original = read_lossy(backup);
     let lacks_socket = serving
         .as_ref()
-        .is_some_and(|serving| !serving.can_be_asked(&original));
-    if printer.is_for_people() {
-        print::line(&announced(&record, &lost))?;
+        .is_some_and(|serving| !serving.has_runtime_socket(&original));
+    if printer.is_human_readable() {
+        print::line(&format_plan(&record, &lost))?;
         if lacks_socket && !out_of_service.is_empty() {
             print::line(&format!(
                 "Drained or in maintenance: {}. The original configuration has no runtime socket to \
                  restore these states, so these servers will receive traffic again unless they are \
                  configured as `disabled`.",
-                super::listed(&out_of_service.keys().cloned().collect::<Vec<_>>())
+                super::join_with_and(&out_of_service.keys().cloned().collect::<Vec<_>>())
             ))?;
         }
     }
-    if !args.yes && !printer.can_ask() {
+    if !args.yes && !printer.can_prompt() {
         return Err(Failure::new(
             Exit::Refused,
             "nothing was changed; pass --yes to revert the adoption",
         ));
     }
     if !args.yes {
-        question::confirm("Revert the adoption now?")?;
+        prompt::confirm("Revert the adoption now?")?;
     }
-    if systemd::is_there() && systemd::has(systemd::AGENT) {
-        systemd::order(&["disable", "--now", systemd::AGENT])?;
+    if systemd::is_booted() && systemd::unit_exists(systemd::AGENT_UNIT) {
+        systemd::systemctl(&["disable", "--now", systemd::AGENT_UNIT])?;
     }
     record.restore_files()?;
     let mut ports = String::new();
     if let Some(serving) = serving {
         match reload(&serving, &config.haproxy.process()).await {
-            Ok(reloaded) => ports = on_ports(&reloaded),
+            Ok(reloaded) => ports = format_ports(&reloaded),
             Err(failure) => {
                 record.join_files(&current)?;
-                setting::write(first, &current)?;
-                if systemd::is_there() && systemd::has(systemd::AGENT) {
-                    systemd::order(&["enable", "--now", systemd::AGENT])?;
+                agent_config::write(first, &current)?;
+                if systemd::is_booted() && systemd::unit_exists(systemd::AGENT_UNIT) {
+                    systemd::systemctl(&["enable", "--now", systemd::AGENT_UNIT])?;
                 }
                 return Err(failure);
             }
         }
         if !lacks_socket {
-            keep_out_of_service(&original, &serving, out_of_service).await;
+            restore_server_states(&original, &serving, out_of_service).await;
         }
     }
     let (path, text) = &record.agent_file;
-    setting::write(path, text)?;
+    agent_config::write(path, text)?;
     if let Some(drop_in) = &record.drop_in {
         file::remove(drop_in).with_context(|| drop_in.display().to_string())?;
-        systemd::vrrp_as_before()?;
-        systemd::order(&["daemon-reload"])?;
+        systemd::restore_vrrp_user()?;
+        systemd::systemctl(&["daemon-reload"])?;
     }
-    let result = hafleet_agent::forget_taking_over(config).await;
+    let result = hafleet_agent::clear_adoption(config).await;
     result.map_err(anyhow::Error::from)?;
     if let Some(files) = &config.haproxy.files_dir {
         file::remove_all(files).with_context(|| files.display().to_string())?;
     }
     record.remove_link()?;
-    Record::remove(&config.data_dir)?;
-    let report = Undone {
+    AdoptionRecord::remove(&config.data_dir)?;
+    let report = UndoReport {
         name: record.name,
         lost,
     };
-    let agent_note = match systemd::is_there() {
+    let agent_note = match systemd::is_booted() {
         true => " The hafleet agent is stopped and disabled.",
         false => "",
     };
-    printer.answer(&report, |_| {
+    printer.print(&report, |_| {
         format!(
             "HAProxy is running{ports} with its original configuration.{agent_note}\n{0} is still a \
              member of the fleet. An administrator can remove it: hafleet node remove {0}",
@@ -145,7 +145,7 @@ pub(super) async fn run(
 }
 
 /// Returns the lines of `current` that were added since the adoption.
-fn later(adopted: &str, current: &str) -> Vec<String> {
+fn added_since_adoption(adopted: &str, current: &str) -> Vec<String> {
     let body = current
         .split_once("\n\n")
         .filter(|(header, _)| header.starts_with("# Generated by hafleet"));
@@ -155,14 +155,14 @@ fn later(adopted: &str, current: &str) -> Vec<String> {
     let inserted = changes.filter(|change| change.tag() == ChangeTag::Insert);
     // Ignore lines that only moved, changed in whitespace, or now refer to the fleet's copy of the same file.
     let collapse_whitespace = |line: &str| line.split_whitespace().collect::<Vec<_>>().join(" ");
-    let normalize = |line: &str| collapse_whitespace(&without_places(line));
+    let normalize = |line: &str| collapse_whitespace(&strip_directories(line));
     let adopted_lines: BTreeSet<_> = adopted.lines().map(normalize).collect();
     let added = inserted.filter(|change| !adopted_lines.contains(&normalize(change.value())));
     let lines = added.map(|change| collapse_whitespace(change.value()));
     lines.filter(|line| !line.is_empty()).collect()
 }
 
-fn announced(record: &Record, lost: &[String]) -> String {
+fn format_plan(record: &AdoptionRecord, lost: &[String]) -> String {
     let names: Vec<_> = record
         .files
         .iter()
@@ -174,14 +174,14 @@ fn announced(record: &Record, lost: &[String]) -> String {
     };
     let mut text = format!(
         "{} will be restored from the {noun} of {}.",
-        super::listed(&names),
-        date(record.at)
+        super::join_with_and(&names),
+        format_date(record.at)
     );
     if !lost.is_empty() {
         text.push_str(" These later changes will be lost:");
-        let visible = lost.iter().take(SHOWN);
+        let visible = lost.iter().take(MAX_LOST_LINES);
         visible.for_each(|line| text.push_str(&format!("\n  {line}")));
-        if let Some(more) = lost.len().checked_sub(SHOWN).filter(|more| *more > 0) {
+        if let Some(more) = lost.len().checked_sub(MAX_LOST_LINES).filter(|more| *more > 0) {
             text.push_str(&format!("\n  and {more} more lines"));
         }
     }
@@ -189,9 +189,9 @@ fn announced(record: &Record, lost: &[String]) -> String {
 }
 
 /// Reloads HAProxy and waits until a new worker is listening.
-async fn reload(serving: &Serving, process: &ProcessMode) -> Result<Serving, Failure> {
+async fn reload(serving: &HaproxyInstance, process: &ProcessMode) -> Result<HaproxyInstance, Failure> {
     match process {
-        ProcessMode::Systemd { unit } => systemd::order(&["reload", unit])?,
+        ProcessMode::Systemd { unit } => systemd::systemctl(&["reload", unit])?,
         ProcessMode::Sysvinit { script } => {
             let status = Command::new(script).arg("reload").status();
             let status = status.with_context(|| script.display().to_string())?;
@@ -208,9 +208,9 @@ async fn reload(serving: &Serving, process: &ProcessMode) -> Result<Serving, Fai
             result.transpose().context("cannot signal HAProxy's master process")?;
         }
     }
-    let deadline = tokio::time::Instant::now() + RELOAD;
+    let deadline = tokio::time::Instant::now() + RELOAD_TIMEOUT;
     let find_new_worker = || {
-        let mut candidates = Serving::find().into_iter();
+        let mut candidates = HaproxyInstance::find().into_iter();
         candidates.find(|candidate| {
             let has_same_config = candidate.files.first() == serving.files.first();
             has_same_config && candidate.worker != serving.worker && !candidate.ports().is_empty()
@@ -234,21 +234,21 @@ async fn reload(serving: &Serving, process: &ProcessMode) -> Result<Serving, Fai
 ///
 /// The old process may still respond on the socket for a moment, so the states are reapplied until
 /// [`REQUIRED_CONFIRMATIONS`] consecutive responses match.
-async fn keep_out_of_service(text: &str, serving: &Serving, desired: BTreeMap<String, AdminState>) {
-    let deadline = tokio::time::Instant::now() + RELOAD;
+async fn restore_server_states(text: &str, serving: &HaproxyInstance, desired: BTreeMap<String, AdminState>) {
+    let deadline = tokio::time::Instant::now() + RELOAD_TIMEOUT;
     let mut confirmations = 0;
-    while !desired.is_empty() && confirmations < AGREEING && tokio::time::Instant::now() < deadline {
-        let Some(socket) = serving.answering(text).await else {
+    while !desired.is_empty() && confirmations < REQUIRED_CONFIRMATIONS && tokio::time::Instant::now() < deadline {
+        let Some(socket) = serving.responsive_socket(text).await else {
             break;
         };
-        let actual = States::told(&socket).await.unwrap_or_default();
+        let actual = ServerStates::from_socket(&socket).await.unwrap_or_default();
         let actual = actual.out_of_service();
         let mismatched = desired.iter();
         let mismatched = mismatched.filter(|(server, state)| actual.get(*server) != Some(*state));
         let mismatched: Vec<_> = mismatched.collect();
         confirmations = if mismatched.is_empty() { confirmations + 1 } else { 0 };
         for (server, state) in mismatched {
-            if let Err(error) = set(&socket, server, state.as_str()).await {
+            if let Err(error) = set_server_state(&socket, server, state.as_str()).await {
                 print::note(&format!(
                     "cannot restore the state of {server}, which may receive traffic again: {error}"
                 ));
@@ -257,18 +257,18 @@ async fn keep_out_of_service(text: &str, serving: &Serving, desired: BTreeMap<St
         }
         tokio::time::sleep(Duration::from_millis(20)).await;
     }
-    if confirmations < AGREEING && !desired.is_empty() {
+    if confirmations < REQUIRED_CONFIRMATIONS && !desired.is_empty() {
         let names: Vec<_> = desired.into_keys().collect();
         print::note(&format!(
             "could not confirm the drain or maintenance state of {}; check it manually",
-            super::listed(&names)
+            super::join_with_and(&names)
         ));
     }
 }
 
-async fn set(socket: &RuntimeSocket, server: &str, state: &str) -> Result<(), anyhow::Error> {
+async fn set_server_state(socket: &RuntimeSocket, server: &str, state: &str) -> Result<(), anyhow::Error> {
     let command = Words::new(&["set", "server", server, "state", state])?;
-    Ok(socket.tell(&command).await?)
+    Ok(socket.execute(&command).await?)
 }
 
 #[cfg(test)]
@@ -280,11 +280,11 @@ mod tests {
         let adopted = "global\n  daemon\n\nbackend site\n  server a 192.0.2.1:80\n";
         let current =
             format!("# Generated by hafleet\nglobal\n  x\n\n{adopted}  server b 192.0.2.2:80\n");
-        assert_eq!(later(adopted, &current), ["server b 192.0.2.2:80"]);
-        assert!(later(adopted, adopted).is_empty());
+        assert_eq!(added_since_adoption(adopted, &current), ["server b 192.0.2.2:80"]);
+        assert!(added_since_adoption(adopted, adopted).is_empty());
         let local_paths = "acl a src -f /x/a.lst\nacl b path,map(/x/b.map) -m found\n";
         let fleet_paths =
             "acl a src -f \"${M}/files/a.lst\"\nacl b path,map(\"'${M}/files/c.map'\") -m found\n";
-        assert_eq!(later(local_paths, fleet_paths), [fleet_paths.lines().last().unwrap()]);
+        assert_eq!(added_since_adoption(local_paths, fleet_paths), [fleet_paths.lines().last().unwrap()]);
     }
 }

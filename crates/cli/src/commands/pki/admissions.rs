@@ -4,19 +4,19 @@ use std::collections::BTreeSet;
 use std::fmt::Write as _;
 
 use hafleet_api::v1::{self, Admission};
-use hafleet_identity::{Holder, PersonName};
-use hafleet_model::spec::nearest;
+use hafleet_identity::{Holder, UserName};
+use hafleet_model::spec::closest_match;
 use jiff::Timestamp;
 use serde::Serialize;
 use tonic::Code;
 
-use crate::client::{Client, answer};
+use crate::client::{Client, into_message};
 use crate::failure::{Exit, Failure};
 use crate::options::Target;
 use crate::print::{self, Printer, note, plain};
 
 /// The prefix of users in [`Admission::holder`].
-const USER: &str = "person/";
+const USER_PREFIX: &str = "person/";
 
 /// Runs `pki list`.
 pub(super) async fn list(target: &Target, printer: Printer) -> Result<(), Failure> {
@@ -24,7 +24,7 @@ pub(super) async fn list(target: &Target, printer: Printer) -> Result<(), Failur
     for missing in &record.missing {
         note(&format!("warning: the list may be incomplete: {missing}"));
     }
-    printer.answer(&record, |record| match record.admissions.is_empty() {
+    printer.print(&record, |record| match record.admissions.is_empty() {
         true => "no agent has recorded a certificate".to_owned(),
         false => table(&record.admissions),
     })
@@ -38,7 +38,7 @@ pub(super) async fn fetch(client: &mut Client) -> Result<v1::ListAdmissionsRespo
             Exit::Refused,
             "this agent is older than 0.4.0 and has no record of certificates: upgrade it, or use another --endpoint",
         )),
-        response => answer(response),
+        response => into_message(response),
     }
 }
 
@@ -47,7 +47,7 @@ pub(super) fn user_names(admissions: &[Admission]) -> BTreeSet<String> {
     admissions
         .iter()
         .flat_map(|admission| [&admission.holder, &admission.admitted_by])
-        .filter_map(|holder| holder.strip_prefix(USER))
+        .filter_map(|holder| holder.strip_prefix(USER_PREFIX))
         .map(str::to_owned)
         .collect()
 }
@@ -73,7 +73,7 @@ struct UnknownUser {
 
 impl RevocationReport {
     /// Cancels the join tokens of `users`, who have just been revoked, and lists the users and nodes that they admitted.
-    pub(super) async fn collect(client: &mut Client, users: &[PersonName]) -> Self {
+    pub(super) async fn collect(client: &mut Client, users: &[UserName]) -> Self {
         let mut report = Self::default();
         if users.is_empty() {
             return report;
@@ -84,11 +84,11 @@ impl RevocationReport {
         match fetch(client).await {
             Ok(record) => {
                 let known = user_names(&record.admissions);
-                let names = users.iter().map(PersonName::as_str);
+                let names = users.iter().map(UserName::as_str);
                 let unknown = names.filter(|name| !known.contains(*name));
                 report.unknown.extend(unknown.map(|name| UnknownUser {
                     name: name.to_owned(),
-                    suggestion: nearest(name, known.iter().map(String::as_str)).map(str::to_owned),
+                    suggestion: closest_match(name, known.iter().map(String::as_str)).map(str::to_owned),
                 }));
                 report.admitted = admitted_by(users, &record.admissions);
                 report.missing.extend(record.missing);
@@ -103,10 +103,10 @@ impl RevocationReport {
     async fn cancel_tokens(
         &mut self,
         client: &mut Client,
-        users: &[PersonName],
+        users: &[UserName],
     ) -> Result<(), Failure> {
         let request = client.request(v1::ListJoinTokensRequest::default());
-        let tokens = answer(client.admin.list_join_tokens(request).await)?.tokens;
+        let tokens = into_message(client.admin.list_join_tokens(request).await)?.tokens;
         for token in tokens {
             let author = token.author.split(" (").next();
             let is_by_revoked_user = users.iter().any(|user| Some(user.as_str()) == author);
@@ -118,7 +118,7 @@ impl RevocationReport {
                     id: token.id.clone(),
                     this_node_only: false,
                 });
-                answer(client.admin.remove_join_token(request).await)?;
+                into_message(client.admin.remove_join_token(request).await)?;
             }
             self.cancelled_tokens.push(token.id);
         }
@@ -170,7 +170,7 @@ impl RevocationReport {
             published,
             report: self,
         };
-        printer.answer(&output, |_| format!("{summary}{}", self.text()))
+        printer.print(&output, |_| format!("{summary}{}", self.text()))
     }
 
     fn text(&self) -> String {
@@ -192,8 +192,8 @@ impl RevocationReport {
         let (mut users, mut nodes) = (String::new(), String::new());
         for holder in holders {
             let _ = match holder {
-                Holder::Person(name) => write!(users, " --person {name}"),
-                Holder::Node(node) | Holder::Issuer(node) => write!(nodes, " --node {node}"),
+                Holder::User(name) => write!(users, " --person {name}"),
+                Holder::Node(node) | Holder::IntermediateCa(node) => write!(nodes, " --node {node}"),
             };
         }
         for (options, remark) in [(users, ""), (nodes, "    # needs the CA key")] {
@@ -206,8 +206,8 @@ impl RevocationReport {
 }
 
 /// Returns the valid admissions that `users` granted, directly or through admins whom they admitted.
-fn admitted_by(users: &[PersonName], admissions: &[Admission]) -> Vec<Admission> {
-    let mut pending: Vec<_> = users.iter().map(|name| format!("{USER}{name}")).collect();
+fn admitted_by(users: &[UserName], admissions: &[Admission]) -> Vec<Admission> {
+    let mut pending: Vec<_> = users.iter().map(|name| format!("{USER_PREFIX}{name}")).collect();
     let mut visited: BTreeSet<_> = pending.iter().cloned().collect();
     let mut valid = Vec::new();
     while let Some(admitter) = pending.pop() {
@@ -229,7 +229,7 @@ fn has_passed(at: Option<pbjson_types::Timestamp>) -> bool {
 }
 
 fn table(admissions: &[Admission]) -> String {
-    let name = |path: &str| path.strip_prefix(USER).unwrap_or(path).replace('/', " ");
+    let name = |path: &str| path.strip_prefix(USER_PREFIX).unwrap_or(path).replace('/', " ");
     let time = |at: pbjson_types::Timestamp| Timestamp::from_second(at.seconds).unwrap_or_default();
     let rows = admissions.iter().map(|admission| {
         let access = match admission.expires_at {

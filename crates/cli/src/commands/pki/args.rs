@@ -6,12 +6,12 @@ use std::time::Duration;
 
 use clap::{Args, Subcommand};
 use hafleet_identity::certificate::Serial;
-use hafleet_identity::{PersonName, Role};
+use hafleet_identity::{UserName, Role};
 use hafleet_model::{FleetName, NodeId};
 
-use super::place::AuthorityArgs;
+use super::ca_directory::RootCaArgs;
 use crate::options::{long_duration, token_expiry};
-use crate::question::Consent;
+use crate::prompt::ConfirmArgs;
 
 /// The commands of `pki`.
 #[derive(Debug, Subcommand)]
@@ -33,7 +33,7 @@ pub(crate) enum PkiCommand {
     Renew(RenewArgs),
     /// Create the intermediate CA that nodes use to renew certificates and admit new nodes
     #[command(name = "intermediate", alias = "issuer")]
-    Issuer(IssuerArgs),
+    Issuer(IntermediateArgs),
     /// Revoke individual certificates, or all certificates of a node or user
     Revoke(RevokeArgs),
     /// Publish a revocation list created by `revoke`
@@ -42,7 +42,7 @@ pub(crate) enum PkiCommand {
         file: Option<PathBuf>,
         /// Confirmation options.
         #[command(flatten)]
-        consent: Consent,
+        consent: ConfirmArgs,
     },
     /// Manage the join tokens that new nodes use to obtain certificates
     #[command(subcommand)]
@@ -60,7 +60,7 @@ pub(crate) enum PkiCommand {
 #[derive(Debug, Args)]
 pub(crate) struct IssueArgs {
     #[command(flatten)]
-    pub authority: AuthorityArgs,
+    pub authority: RootCaArgs,
     /// Issue the certificate for this node
     #[arg(
         long,
@@ -73,8 +73,8 @@ pub(crate) struct IssueArgs {
     #[arg(long, value_name = "IP", requires = "node")]
     pub address: Vec<IpAddr>,
     /// Issue the certificate for this user or service
-    #[arg(long, value_name = "NAME", value_parser = |text: &str| PersonName::new(text))]
-    pub person: Option<PersonName>,
+    #[arg(long, value_name = "NAME", value_parser = |text: &str| UserName::new(text))]
+    pub person: Option<UserName>,
     /// User role: viewer, operator or admin
     #[arg(long, default_value = "viewer", conflicts_with = "node")]
     pub role: Role,
@@ -102,7 +102,7 @@ pub(crate) struct RenewArgs {
     /// Identity directory to renew, with ca.pem, cert.pem and key.pem [default: your identity]
     pub dir: Option<PathBuf>,
     #[command(flatten)]
-    pub authority: AuthorityArgs,
+    pub authority: RootCaArgs,
     /// Validity period of the new certificate
     #[arg(long, default_value = "365d", value_parser = long_duration, value_name = "DURATION")]
     pub valid_for: Duration,
@@ -110,22 +110,22 @@ pub(crate) struct RenewArgs {
 
 /// Options of `pki intermediate`.
 #[derive(Debug, Args)]
-pub(crate) struct IssuerArgs {
+pub(crate) struct IntermediateArgs {
     #[command(flatten)]
-    pub authority: AuthorityArgs,
+    pub authority: RootCaArgs,
     /// Replace the fleet's current intermediate CA
     #[arg(long, conflicts_with = "node")]
     pub replace: bool,
     /// Confirmation options.
     #[command(flatten)]
-    pub consent: Consent,
+    pub consent: ConfirmArgs,
     #[command(flatten)]
-    pub single: SingleIssuerArgs,
+    pub single: NodeIntermediateArgs,
 }
 
 /// Options of `pki intermediate` for a single node.
 #[derive(Debug, Args)]
-pub(crate) struct SingleIssuerArgs {
+pub(crate) struct NodeIntermediateArgs {
     /// Write an intermediate CA for this node to files instead. It can issue only node certificates
     #[arg(long, value_name = "ID", requires = "out")]
     pub node: Option<NodeId>,
@@ -143,13 +143,13 @@ pub(crate) struct SingleIssuerArgs {
 pub(crate) struct RevokeArgs {
     // The CA directory also holds the CRL.
     #[command(flatten)]
-    pub authority: AuthorityArgs,
+    pub authority: RootCaArgs,
     /// Revoke all current certificates of this node. Can be repeated
     #[arg(long, value_name = "ID", group = "revocation_subjects")]
     pub node: Vec<NodeId>,
     /// Revoke all current certificates of this user. Can be repeated
-    #[arg(long, value_name = "NAME", value_parser = |text: &str| PersonName::new(text), group = "revocation_subjects")]
-    pub person: Vec<PersonName>,
+    #[arg(long, value_name = "NAME", value_parser = |text: &str| UserName::new(text), group = "revocation_subjects")]
+    pub person: Vec<UserName>,
     /// Revoke this node's intermediate CA and all node certificates that it issued. Can be repeated
     #[arg(long, value_name = "ID", group = "revocation_subjects")]
     pub issuer: Vec<NodeId>,
@@ -167,12 +167,12 @@ pub(crate) struct RevokeArgs {
     pub force: bool,
     /// Confirmation options.
     #[command(flatten)]
-    pub consent: Consent,
+    pub consent: ConfirmArgs,
 }
 
 impl RevokeArgs {
     /// Returns whether only users are named. Any agent can revoke users without the root CA's key.
-    pub(super) fn is_of_people(&self) -> bool {
+    pub(super) fn has_only_users(&self) -> bool {
         self.node.is_empty()
             && self.issuer.is_empty()
             && self.serial.is_empty()

@@ -6,26 +6,26 @@ use std::time::{Duration, SystemTime};
 
 use anyhow::Context as _;
 use hafleet_api::join::{self, v1};
-use hafleet_identity::{Credentials, Identity, IdentityFiles, JoinToken, KeyRequest, join_channel};
+use hafleet_identity::{Credentials, Identity, IdentityFiles, JoinToken, SigningRequest, join_channel};
 use hafleet_kit::file;
 use hafleet_model::secrets::Confidential;
 use serde::Serialize;
 
 use super::args::JoinArgs;
-use crate::client::no_endpoint;
-use crate::commands::read_at_most;
+use crate::client::connection_failure;
+use crate::commands::read_text_limited;
 use crate::failure::Failure;
 use crate::options::Target;
 use crate::print::Printer;
 
 /// The environment variable that can hold the token.
-pub(crate) const VARIABLE: &str = "HAFLEET_JOIN_TOKEN";
+pub(crate) const TOKEN_ENV_VAR: &str = "HAFLEET_JOIN_TOKEN";
 /// A size limit well above that of any valid token.
 const MAX_TOKEN_LEN: usize = 8192;
 
 /// The output of `pki join`.
 #[derive(Serialize)]
-struct Joined {
+struct JoinOutput {
     directory: PathBuf,
     identity: String,
     addresses: Vec<String>,
@@ -35,7 +35,7 @@ struct Joined {
 
 /// Runs `pki join`.
 pub(super) async fn run(args: &JoinArgs, target: &Target, printer: Printer) -> Result<(), Failure> {
-    let token = token(args.token_file.as_deref())?;
+    let token = read_token(args.token_file.as_deref())?;
     let files = IdentityFiles::from_directory(&args.out);
     // Check the destination first, because the token is single-use.
     for file in [&files.ca, &files.certificate, &files.key] {
@@ -46,16 +46,16 @@ pub(super) async fn run(args: &JoinArgs, target: &Target, printer: Printer) -> R
             )));
         }
     }
-    let credentials = obtain(&token, args, &files, target.call_timeout()).await?;
-    let details = credentials.facts();
-    let output = Joined {
+    let credentials = obtain_certificate(&token, args, &files, target.call_timeout()).await?;
+    let details = credentials.certificate_details();
+    let output = JoinOutput {
         directory: args.out.clone(),
         identity: credentials.identity().principal.to_string(),
         addresses: details.addresses.iter().map(ToString::to_string).collect(),
         serial: details.serial.to_string(),
         not_after: details.not_after.to_string(),
     };
-    printer.answer(&output, |output| {
+    printer.print(&output, |output| {
         format!(
             "wrote the certificate of {} for {} to {}, valid until {}; the agent renews it automatically",
             output.identity,
@@ -67,21 +67,21 @@ pub(super) async fn run(args: &JoinArgs, target: &Target, printer: Printer) -> R
 }
 
 /// Obtains this node's certificate with `token`, and writes the identity to `files`, replacing any existing files.
-pub(crate) async fn obtain(
+pub(crate) async fn obtain_certificate(
     token: &JoinToken,
     args: &JoinArgs,
     files: &IdentityFiles,
     timeout: Duration,
 ) -> Result<Credentials, Failure> {
-    file::make_directory(&args.out).with_context(|| args.out.display().to_string())?;
-    let key = KeyRequest::make().map_err(anyhow::Error::from)?;
+    file::create_dir_all(&args.out).with_context(|| args.out.display().to_string())?;
+    let key = SigningRequest::generate().map_err(anyhow::Error::from)?;
     let join_address = args
         .issuer
         .clone()
-        .unwrap_or_else(|| token.issuer.to_string());
+        .unwrap_or_else(|| token.join_address.to_string());
     let channel = join_channel(token, &join_address)
         .await
-        .map_err(|error| no_endpoint(&[error]))?;
+        .map_err(|error| connection_failure(&[error]))?;
     let mut request = tonic::Request::new(v1::JoinRequest {
         fleet: token.fleet.to_string(),
         token_id: token.id.clone(),
@@ -92,12 +92,12 @@ pub(crate) async fn obtain(
             .map(ToString::to_string)
             .unwrap_or_default(),
         addresses: args.address.iter().map(ToString::to_string).collect(),
-        request: key.request().to_vec(),
+        request: key.csr().to_vec(),
         with_revocations: true,
     });
     request.set_timeout(timeout);
     let response = join::client(channel).join(request).await?.into_inner();
-    let issued = key.certified(response.certificate_pem);
+    let issued = key.with_certificate(response.certificate_pem);
     let pem = [
         &response.authorities_pem,
         &issued.certificate_pem,
@@ -109,8 +109,8 @@ pub(crate) async fn obtain(
                 "the issuing node returned an unusable certificate: {error}"
             ))
         })?;
-    check(&credentials, token, args)?;
-    super::replace(&issued, &response.authorities_pem, files)?;
+    verify_certificate(&credentials, token, args)?;
+    super::replace_identity(&issued, &response.authorities_pem, files)?;
     if !response.revocations_pem.is_empty() {
         files
             .save_revocations(&response.revocations_pem)
@@ -120,12 +120,12 @@ pub(crate) async fn obtain(
 }
 
 /// Reads the token from `file`, or otherwise from the environment.
-pub(crate) fn token(file: Option<&Path>) -> Result<JoinToken, Failure> {
+pub(crate) fn read_token(file: Option<&Path>) -> Result<JoinToken, Failure> {
     let text = match file {
-        Some(file) => read_at_most(file, MAX_TOKEN_LEN)?,
-        None => std::env::var(VARIABLE).map_err(|_| {
+        Some(file) => read_text_limited(file, MAX_TOKEN_LEN)?,
+        None => std::env::var(TOKEN_ENV_VAR).map_err(|_| {
             Failure::invalid(format_args!(
-                "no join token; pass --token-file FILE (- for standard input), or set {VARIABLE}"
+                "no join token; pass --token-file FILE (- for standard input), or set {TOKEN_ENV_VAR}"
             ))
         })?,
     };
@@ -135,11 +135,11 @@ pub(crate) fn token(file: Option<&Path>) -> Result<JoinToken, Failure> {
 
 /// Verifies that the certificate names this node, and chains to the root CA that the token pins and that authenticated
 /// the issuing node.
-fn check(credentials: &Credentials, token: &JoinToken, args: &JoinArgs) -> Result<(), Failure> {
+fn verify_certificate(credentials: &Credentials, token: &JoinToken, args: &JoinArgs) -> Result<(), Failure> {
     let requested_node = token.node.as_ref().or(args.node.as_ref());
     let expected = requested_node.map(|node| Identity::node(token.fleet.clone(), node.clone()));
     let is_expected = expected.as_ref() == Some(credentials.identity());
-    if is_expected && credentials.authority_digest() == Some(token.authority) {
+    if is_expected && credentials.root_ca_digest() == Some(token.root_ca_digest) {
         return Ok(());
     }
     Err(Failure::invalid(format_args!(

@@ -6,46 +6,46 @@ use std::path::Path;
 
 use anyhow::Context as _;
 use hafleet_identity::certificate::{self, Serial};
-use hafleet_identity::{CertificateFacts, Holder, Identity, IdentityError, Issued};
+use hafleet_identity::{CertificateDetails, Holder, Identity, IdentityError, IssuedCertificate};
 use hafleet_kit::file;
 use serde::{Deserialize, Serialize};
 
 use crate::failure::Failure;
 
 #[derive(Serialize, Deserialize)]
-struct Line {
+struct LedgerEntry {
     serial: String,
     identity: String,
     not_after: String,
 }
 
 /// The ledger of node and user certificates.
-const ISSUED: &str = "issued.jsonl";
+const CERTIFICATES_FILE: &str = "issued.jsonl";
 /// The ledger of intermediate CAs. Its `identity` field holds the owning node.
-const ISSUERS: &str = "issuers.jsonl";
+const INTERMEDIATES_FILE: &str = "issuers.jsonl";
 
 /// Records `issued` in the ledger in `ca_dir`.
-pub(crate) fn note(ca_dir: &Path, issued: &Issued) -> anyhow::Result<()> {
-    let details = certificate::describe(&issued.certificate_pem)?;
+pub(crate) fn record_certificate(ca_dir: &Path, issued: &IssuedCertificate) -> anyhow::Result<()> {
+    let details = certificate::parse_pem(&issued.certificate_pem)?;
     let identity = details.identity.as_ref().map(Identity::to_uri);
     append(
-        &ca_dir.join(ISSUED),
+        &ca_dir.join(CERTIFICATES_FILE),
         &details,
         identity.unwrap_or_default(),
     )
 }
 
 /// The owner recorded for a fleet-wide intermediate CA. It is not a valid node ID.
-pub(super) const OF_THE_FLEET: &str = "the fleet";
+pub(super) const FLEET_OWNER: &str = "the fleet";
 
 /// Records the intermediate CA `issued`, whose `owner` is a node ID or [`FLEET_OWNER`].
-pub(super) fn note_issuer(ca_dir: &Path, owner: &str, issued: &Issued) -> anyhow::Result<()> {
-    let details = certificate::describe(&issued.certificate_pem)?;
-    append(&ca_dir.join(ISSUERS), &details, owner.to_owned())
+pub(super) fn record_intermediate(ca_dir: &Path, owner: &str, issued: &IssuedCertificate) -> anyhow::Result<()> {
+    let details = certificate::parse_pem(&issued.certificate_pem)?;
+    append(&ca_dir.join(INTERMEDIATES_FILE), &details, owner.to_owned())
 }
 
-fn append(path: &Path, details: &CertificateFacts, identity: String) -> anyhow::Result<()> {
-    let entry = Line {
+fn append(path: &Path, details: &CertificateDetails, identity: String) -> anyhow::Result<()> {
+    let entry = LedgerEntry {
         serial: details.serial.to_string(),
         identity,
         not_after: details.not_after.to_string(),
@@ -60,15 +60,15 @@ fn append(path: &Path, details: &CertificateFacts, identity: String) -> anyhow::
 }
 
 /// Returns the serial numbers of all fleet-wide intermediate CAs.
-pub(super) fn issuers_of_fleet(ca_dir: &Path) -> Result<Vec<Serial>, Failure> {
-    noted(&ca_dir.join(ISSUERS), |owner| Ok(owner == OF_THE_FLEET))
+pub(super) fn fleet_intermediates(ca_dir: &Path) -> Result<Vec<Serial>, Failure> {
+    find_serials(&ca_dir.join(INTERMEDIATES_FILE), |owner| Ok(owner == FLEET_OWNER))
 }
 
 /// Returns the serial numbers of all certificates issued to `holder`, including expired ones.
 pub(super) fn issued_to(ca_dir: &Path, holder: &Holder) -> Result<Vec<Serial>, Failure> {
     match holder {
-        Holder::Issuer(node) => noted(&ca_dir.join(ISSUERS), |owner| Ok(owner == node.as_str())),
-        Holder::Node(_) | Holder::Person(_) => noted(&ca_dir.join(ISSUED), |identity| {
+        Holder::IntermediateCa(node) => find_serials(&ca_dir.join(INTERMEDIATES_FILE), |owner| Ok(owner == node.as_str())),
+        Holder::Node(_) | Holder::User(_) => find_serials(&ca_dir.join(CERTIFICATES_FILE), |identity| {
             let identity = Identity::from_uri(identity)?;
             Ok(Holder::from(&identity.principal) == *holder)
         }),
@@ -76,7 +76,7 @@ pub(super) fn issued_to(ca_dir: &Path, holder: &Holder) -> Result<Vec<Serial>, F
 }
 
 /// Returns the serial numbers of the entries in the ledger at `path` whose identity satisfies `is_match`.
-fn noted(
+fn find_serials(
     path: &Path,
     is_match: impl Fn(&str) -> Result<bool, IdentityError>,
 ) -> Result<Vec<Serial>, Failure> {
@@ -99,7 +99,7 @@ fn noted(
                 index + 1
             ))
         };
-        let entry: Line = serde_json::from_str(line).map_err(|error| invalid(&error))?;
+        let entry: LedgerEntry = serde_json::from_str(line).map_err(|error| invalid(&error))?;
         if is_match(&entry.identity).map_err(|error| invalid(&error))? {
             serials.push(entry.serial.parse().map_err(|error| invalid(&error))?);
         }

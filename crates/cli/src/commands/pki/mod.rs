@@ -5,13 +5,13 @@
 
 mod admissions;
 pub(crate) mod args;
-mod fleet_lists;
-pub(crate) mod issuer;
+mod pki_client;
+pub(crate) mod intermediate_ca;
 pub(crate) mod join;
 pub(crate) mod ledger;
-pub(crate) mod lists;
-mod people;
-pub(crate) mod place;
+pub(crate) mod crl_files;
+mod users;
+pub(crate) mod ca_directory;
 mod renew;
 mod revoke;
 mod token;
@@ -20,14 +20,14 @@ use std::path::{Path, PathBuf};
 
 use anyhow::Context as _;
 use hafleet_identity::{
-    Authority, Holder, IdentityFiles, IssueRequest, Issued, Principal, Revocations, certificate,
+    RootCa, Holder, IdentityFiles, IssueRequest, IssuedCertificate, Principal, Revocations, certificate,
 };
 use hafleet_kit::file;
 use jiff::Timestamp;
 use serde::Serialize;
 
 use self::args::{IssueArgs, PkiCommand};
-use self::place::AuthorityArgs;
+use self::ca_directory::RootCaArgs;
 use crate::failure::Failure;
 use crate::options::Target;
 use crate::print::Printer;
@@ -40,10 +40,10 @@ pub(crate) async fn run(
 ) -> Result<(), Failure> {
     match command {
         PkiCommand::Init { fleet, dir } => {
-            let root_ca = Authority::create(fleet).map_err(anyhow::Error::from)?;
-            file::make_directory(&dir).with_context(|| dir.display().to_string())?;
+            let root_ca = RootCa::create(fleet).map_err(anyhow::Error::from)?;
+            file::create_dir_all(&dir).with_context(|| dir.display().to_string())?;
             root_ca.save(&dir).map_err(Failure::invalid)?;
-            printer.answer(&Made::new(&dir, &["ca.pem", "ca-key.pem"]), |output| {
+            printer.print(&WrittenFiles::new(&dir, &["ca.pem", "ca-key.pem"]), |output| {
                 format!(
                     "wrote the root CA of fleet {} to {}\nkeep ca-key.pem off the load balancers: \
                      it can impersonate any node or user",
@@ -53,20 +53,20 @@ pub(crate) async fn run(
             })
         }
         PkiCommand::Issue(args) if args.person.is_some() && args.authority.find().is_none() => {
-            people::issue(&args, target, printer).await
+            users::issue(&args, target, printer).await
         }
         PkiCommand::Issue(args) => issue(&args, printer),
         PkiCommand::List => admissions::list(target, printer).await,
         PkiCommand::Renew(args) => renew::renew(&args, target, printer).await,
-        PkiCommand::Issuer(args) => issuer::run(args, target, printer).await,
-        PkiCommand::Revoke(args) if args.is_of_people() && args.authority.find().is_none() => {
-            people::revoke(&args, target, printer).await
+        PkiCommand::Issuer(args) => intermediate_ca::run(args, target, printer).await,
+        PkiCommand::Revoke(args) if args.has_only_users() && args.authority.find().is_none() => {
+            users::revoke(&args, target, printer).await
         }
         PkiCommand::Revoke(args) => revoke::revoke(&args, target, printer).await,
         PkiCommand::PublishRevocations { file, consent } => {
             let file = match file {
                 Some(file) => file,
-                None => lists::file_of(&AuthorityArgs::default().directory()?),
+                None => crl_files::path_in(&RootCaArgs::default().directory()?),
             };
             revoke::publish(&file, consent, target, printer).await
         }
@@ -78,12 +78,12 @@ pub(crate) async fn run(
 
 /// The output of a command that writes files.
 #[derive(Serialize)]
-struct Made {
+struct WrittenFiles {
     directory: PathBuf,
     files: Vec<&'static str>,
 }
 
-impl Made {
+impl WrittenFiles {
     fn new(directory: &Path, files: &[&'static str]) -> Self {
         Self {
             directory: directory.to_owned(),
@@ -96,7 +96,7 @@ fn issue(args: &IssueArgs, printer: Printer) -> Result<(), Failure> {
     let (root_ca, directory) = args.authority.load()?;
     let principal = match (args.node.clone(), args.person.clone()) {
         (Some(node), _) => Principal::Node(node),
-        (None, Some(name)) => Principal::Person {
+        (None, Some(name)) => Principal::User {
             name,
             role: args.role,
         },
@@ -108,20 +108,20 @@ fn issue(args: &IssueArgs, printer: Printer) -> Result<(), Failure> {
         is_temporary: args.expires_in.is_some(),
         ..IssueRequest::new(principal.clone())
     };
-    let (revocations, issued) = certified(&root_ca, &directory, request)?;
-    let files = save(&issued, root_ca.certificate_pem(), &args.out)?;
-    lists::put(&revocations, &files)?;
+    let (revocations, issued) = issue_and_record(&root_ca, &directory, request)?;
+    let files = save_identity(&issued, root_ca.certificate_pem(), &args.out)?;
+    crl_files::save_with_identity(&revocations, &files)?;
     print_issued(&principal, &issued, &args.out, printer)
 }
 
 /// Reports a new certificate, and whether its expiry ends the holder's access.
 fn print_issued(
     principal: &Principal,
-    issued: &Issued,
+    issued: &IssuedCertificate,
     directory: &Path,
     printer: Printer,
 ) -> Result<(), Failure> {
-    let details = certificate::describe(&issued.certificate_pem).map_err(anyhow::Error::from)?;
+    let details = certificate::parse_pem(&issued.certificate_pem).map_err(anyhow::Error::from)?;
     let expiry = details.not_after;
     let access = match (principal, details.is_temporary) {
         (Principal::Node(_), _) => String::new(),
@@ -131,8 +131,8 @@ fn print_issued(
              --expires-in for temporary access"
         ),
     };
-    let output = Made::new(directory, &["ca.pem", "cert.pem", "key.pem"]);
-    printer.answer(&output, |_| {
+    let output = WrittenFiles::new(directory, &["ca.pem", "cert.pem", "key.pem"]);
+    printer.print(&output, |_| {
         format!(
             "wrote the certificate of {principal} to {}{access}",
             directory.display()
@@ -141,47 +141,47 @@ fn print_issued(
 }
 
 /// Saves an identity in `directory`. An existing identity is replaced only if it has expired; otherwise this fails.
-fn save(issued: &Issued, ca_pem: &str, directory: &Path) -> Result<IdentityFiles, Failure> {
-    file::make_directory(directory).with_context(|| directory.display().to_string())?;
+fn save_identity(issued: &IssuedCertificate, ca_pem: &str, directory: &Path) -> Result<IdentityFiles, Failure> {
+    file::create_dir_all(directory).with_context(|| directory.display().to_string())?;
     let files = IdentityFiles::from_directory(directory);
     let existing = std::fs::read_to_string(&files.certificate).unwrap_or_default();
-    let existing = certificate::describe(&existing);
+    let existing = certificate::parse_pem(&existing);
     if !existing.is_ok_and(|existing| existing.not_after <= Timestamp::now()) {
         return issued
             .save(ca_pem, directory)
             .map_err(Failure::invalid);
     }
-    replace(issued, ca_pem, &files)?;
+    replace_identity(issued, ca_pem, &files)?;
     Ok(files)
 }
 
 /// Overwrites the identity in `files`.
-fn replace(issued: &Issued, ca_pem: &str, files: &IdentityFiles) -> anyhow::Result<()> {
+fn replace_identity(issued: &IssuedCertificate, ca_pem: &str, files: &IdentityFiles) -> anyhow::Result<()> {
     let result = file::write(&files.ca, ca_pem.as_bytes(), file::PUBLIC);
     result.with_context(|| files.ca.display().to_string())?;
     Ok(issued.replace(files)?)
 }
 
 /// Issues a certificate with the root CA and records it in the ledger. Also returns the CRLs in the CA directory.
-pub(crate) fn certified(
-    root_ca: &Authority,
+pub(crate) fn issue_and_record(
+    root_ca: &RootCa,
     directory: &Path,
     request: IssueRequest,
-) -> Result<(Revocations, Issued), Failure> {
-    let revocations = lists::beside(root_ca, directory)?;
+) -> Result<(Revocations, IssuedCertificate), Failure> {
+    let revocations = crl_files::load(root_ca, directory)?;
     let request = IssueRequest {
         revoked_before: revocations.revoked_before(&Holder::from(&request.principal)),
         ..request
     };
     let issued = root_ca.issue(&request).map_err(Failure::invalid)?;
     // Record the certificate before it is used, so that it can always be revoked by its holder's name.
-    ledger::note(directory, &issued)?;
+    ledger::record_certificate(directory, &issued)?;
     Ok((revocations, issued))
 }
 
 /// The output of `pki show`.
 #[derive(Serialize)]
-struct Shown {
+struct CertificateOutput {
     file: PathBuf,
     subject: String,
     identity: Option<String>,
@@ -203,8 +203,8 @@ fn show(path: &Path, printer: Printer) -> Result<(), Failure> {
         Failure::invalid(format_args!("{}: {error}", file.display()))
     };
     let pem = std::fs::read_to_string(&file).map_err(|error| invalid(&error))?;
-    let details = certificate::describe(&pem).map_err(|error| invalid(&error))?;
-    let output = Shown {
+    let details = certificate::parse_pem(&pem).map_err(|error| invalid(&error))?;
+    let output = CertificateOutput {
         subject: details.subject,
         identity: details
             .identity
@@ -215,14 +215,14 @@ fn show(path: &Path, printer: Printer) -> Result<(), Failure> {
             .iter()
             .find_map(|name| name.strip_prefix("URI:"))
             .map(str::to_owned),
-        is_authority: details.is_authority,
+        is_authority: details.is_ca,
         not_before: details.not_before.to_string(),
         not_after: details.not_after.to_string(),
         subject_alternative_names: details.sans,
         serial: details.serial.to_string(),
         file,
     };
-    printer.answer(&output, |output| {
+    printer.print(&output, |output| {
         let fallback = if output.is_authority {
             "fleet CA"
         } else {

@@ -4,13 +4,13 @@ use std::path::{Path, PathBuf};
 use std::time::{Duration, SystemTime};
 
 use hafleet_identity::{
-    Authority, CertificateFacts, Credentials, Holder, IdentityFiles, IssueRequest, certificate,
+    RootCa, CertificateDetails, Credentials, Holder, IdentityFiles, IssueRequest, certificate,
 };
 use serde::Serialize;
 
 use super::args::RenewArgs;
-use super::{ledger, lists};
-use crate::client::{Client, usual_identity};
+use super::{ledger, crl_files};
+use crate::client::{Client, default_identity_dir};
 use crate::failure::Failure;
 use crate::identity;
 use crate::options::Target;
@@ -18,7 +18,7 @@ use crate::print::Printer;
 
 /// The output of `pki renew`.
 #[derive(Serialize)]
-struct Renewed {
+struct RenewOutput {
     directory: PathBuf,
     identity: String,
     serial: String,
@@ -33,18 +33,18 @@ pub(super) async fn renew(
     target: &Target,
     printer: Printer,
 ) -> Result<(), Failure> {
-    let default_dir = || target.identity.clone().or_else(usual_identity);
+    let default_dir = || target.identity.clone().or_else(default_identity_dir);
     let dir = args.dir.clone().or_else(default_dir);
     let dir = dir.ok_or_else(|| Failure::invalid("specify the directory of the identity to renew"))?;
     let files = IdentityFiles::from_directory(&dir);
-    let old = describe(&files)?;
+    let old = read_certificate_details(&files)?;
     if old.is_temporary {
         return Err(Failure::invalid(certificate::CertificateError::Temporary));
     }
     let new = match args.authority.find() {
         Some(_) => {
             let (root_ca, directory) = args.authority.load()?;
-            by_authority((&root_ca, &directory), args.valid_for, &files, &old)?
+            renew_with_root_ca((&root_ca, &directory), args.valid_for, &files, &old)?
         }
         None => {
             let holder_target = Target {
@@ -55,17 +55,17 @@ pub(super) async fn renew(
             // Connecting renews a certificate that is due. If it is not due, the explicit request makes the agent
             // report when it will be.
             let mut client = Client::connect(&holder_target).await?;
-            if describe(&files)?.serial == old.serial {
+            if read_certificate_details(&files)?.serial == old.serial {
                 identity::renew(&mut client, &files).await?;
             }
-            describe(&files)?
+            read_certificate_details(&files)?
         }
     };
     let holder = old
         .identity
         .as_ref()
         .map(|identity| identity.principal.to_string());
-    let output = Renewed {
+    let output = RenewOutput {
         directory: dir,
         identity: holder.unwrap_or_default(),
         serial: new.serial.to_string(),
@@ -73,7 +73,7 @@ pub(super) async fn renew(
         replaced_serial: old.serial.to_string(),
         replaced_not_after: old.not_after.to_string(),
     };
-    printer.answer(&output, |output| {
+    printer.print(&output, |output| {
         format!(
             "renewed the certificate of {} in {}, valid until {}; an agent that uses this directory \
              loads it immediately",
@@ -84,18 +84,18 @@ pub(super) async fn renew(
     })
 }
 
-fn describe(files: &IdentityFiles) -> Result<CertificateFacts, Failure> {
-    certificate::describe(&read(&files.certificate)?)
+fn read_certificate_details(files: &IdentityFiles) -> Result<CertificateDetails, Failure> {
+    certificate::parse_pem(&read(&files.certificate)?)
         .map_err(|error| Failure::invalid(format_args!("{}: {error}", files.certificate.display())))
 }
 
 /// Renews the certificate in `files` with the root CA. The new identity is validated before any file is replaced.
-pub(super) fn by_authority(
-    (root_ca, directory): (&Authority, &Path),
+pub(super) fn renew_with_root_ca(
+    (root_ca, directory): (&RootCa, &Path),
     valid_for: Duration,
     files: &IdentityFiles,
-    old: &CertificateFacts,
-) -> Result<CertificateFacts, Failure> {
+    old: &CertificateDetails,
+) -> Result<CertificateDetails, Failure> {
     let fleet = old.identity.as_ref().map(|identity| &identity.fleet);
     if fleet != Some(root_ca.fleet()) {
         return Err(Failure::invalid(format_args!(
@@ -104,8 +104,8 @@ pub(super) fn by_authority(
             root_ca.fleet()
         )));
     }
-    let request = IssueRequest::like(old, valid_for).map_err(Failure::invalid)?;
-    let revocations = lists::beside(root_ca, directory)?;
+    let request = IssueRequest::renewal_of(old, valid_for).map_err(Failure::invalid)?;
+    let revocations = crl_files::load(root_ca, directory)?;
     let request = IssueRequest {
         revoked_before: revocations.revoked_before(&Holder::from(&request.principal)),
         ..request
@@ -115,10 +115,10 @@ pub(super) fn by_authority(
     let pem = [&ca_pem, &issued.certificate_pem, &issued.key_pem];
     let new = Credentials::from_pem(pem.map(String::as_bytes), files, SystemTime::now())
         .map_err(Failure::invalid)?
-        .facts();
-    ledger::note(directory, &issued)?;
+        .certificate_details();
+    ledger::record_certificate(directory, &issued)?;
     issued.replace(files).map_err(anyhow::Error::from)?;
-    lists::put(&revocations, files)?;
+    crl_files::save_with_identity(&revocations, files)?;
     Ok(new)
 }
 

@@ -8,28 +8,28 @@ use anyhow::Context as _;
 use hafleet_api::v1;
 use hafleet_identity::revocation::MAX_LIST_LEN;
 use hafleet_identity::{
-    Authority, Credentials, Holder, RevocationList, RevokeRequest, certificate,
+    RootCa, Credentials, Holder, RevocationList, RevokeRequest, certificate,
 };
 use hafleet_kit::file;
-use hafleet_model::spec::nearest;
+use hafleet_model::spec::closest_match;
 use serde::Serialize;
 
 use super::admissions::{RevocationReport, user_names};
 use super::args::RevokeArgs;
-use super::fleet_lists::FleetLists;
-use super::{issuer, ledger, lists};
-use crate::client::credentials;
+use super::pki_client::PkiClient;
+use super::{intermediate_ca, ledger, crl_files};
+use crate::client::load_credentials;
 use crate::failure::{Exit, Failure};
 use crate::options::Target;
-use crate::print::{Printer, named, note};
-use crate::question::Consent;
+use crate::print::{Printer, truncated_list, note};
+use crate::prompt::ConfirmArgs;
 
 /// The maximum number of attempts to publish a CRL while others publish CRLs concurrently.
-const ATTEMPTS: usize = 5;
+const MAX_PUBLISH_ATTEMPTS: usize = 5;
 
 /// The output of `pki revoke` without `--publish`.
 #[derive(Serialize)]
-struct Listed {
+struct CrlOutput {
     file: PathBuf,
     number: u64,
     revoked: Vec<String>,
@@ -43,7 +43,7 @@ struct RevokedHolder {
     before: String,
 }
 
-impl Listed {
+impl CrlOutput {
     fn new(file: &Path, list: &RevocationList) -> Self {
         let serials = list.revoked().iter();
         let holders = list.holders().iter().map(|(holder, before)| RevokedHolder {
@@ -66,29 +66,29 @@ pub(super) async fn revoke(
     printer: Printer,
 ) -> Result<(), Failure> {
     let (root_ca, directory) = args.authority.load()?;
-    let local_crls = lists::beside(&root_ca, &directory)?;
+    let local_crls = crl_files::load(&root_ca, &directory)?;
     let local_crls: Vec<_> = local_crls.lists().map(|list| (**list).clone()).collect();
     if args.publish {
         return revoke_in_fleet(args, (&root_ca, &directory), local_crls, target, printer).await;
     }
-    let request = request(args, &directory, None).await?;
-    tell_of_issuers(args, &directory, None).await?;
-    args.consent.ask(harm(args), printer)?;
-    let list = make(&directory, &root_ca, &local_crls, &request)?;
-    let output = Listed::new(&lists::file_of(&directory), &list);
-    printer.answer(&output, |output| {
+    let request = build_request(args, &directory, None).await?;
+    warn_about_node_intermediates(args, &directory, None).await?;
+    args.consent.confirm(describe_impact(args), printer)?;
+    let list = create_crl(&directory, &root_ca, &local_crls, &request)?;
+    let output = CrlOutput::new(&crl_files::path_in(&directory), &list);
+    printer.print(&output, |output| {
         format!(
             "wrote CRL {} to {}: {}\npublish it with `hafleet pki publish-revocations {}`",
             output.number,
             output.file.display(),
-            counted(&list),
+            summarise_crl(&list),
             output.file.display()
         )
     })
 }
 
 /// Describes the irreversible effect of the revocation, for the confirmation prompt.
-pub(super) fn harm(args: &RevokeArgs) -> String {
+pub(super) fn describe_impact(args: &RevokeArgs) -> String {
     let nodes = args.node.iter().map(|node| format!("node {node}"));
     let intermediates = args.issuer.iter();
     let intermediates =
@@ -107,63 +107,63 @@ pub(super) fn harm(args: &RevokeArgs) -> String {
     let targets: Vec<_> = targets.collect();
     format!(
         "the certificates of {} will be revoked permanently, and agents will reject them",
-        named(&targets)
+        truncated_list(&targets)
     )
 }
 
 /// Publishes the revocations, and replaces the fleet's intermediate CA if a node is revoked.
 async fn revoke_in_fleet(
     args: &RevokeArgs,
-    (root_ca, directory): (&Authority, &Path),
+    (root_ca, directory): (&RootCa, &Path),
     local_crls: Vec<RevocationList>,
     target: &Target,
     printer: Printer,
 ) -> Result<(), Failure> {
-    let mut fleet = FleetLists::connect(target).await?;
-    let request = request(args, directory, Some(&mut fleet)).await?;
-    tell_of_issuers(args, directory, Some(&mut fleet)).await?;
+    let mut fleet = PkiClient::connect(target).await?;
+    let request = build_request(args, directory, Some(&mut fleet)).await?;
+    warn_about_node_intermediates(args, directory, Some(&mut fleet)).await?;
     // An attacker who controlled a node also had the key of the fleet's intermediate CA.
     let replaces_intermediate = !args.node.is_empty() && !fleet.status().await?.issuer.is_empty();
     let impact = match replaces_intermediate {
-        true => format!("{}; {}", harm(args), issuer::LOSS),
-        false => harm(args),
+        true => format!("{}; {}", describe_impact(args), intermediate_ca::REPLACEMENT_WARNING),
+        false => describe_impact(args),
     };
-    args.consent.ask(impact, printer)?;
-    let revoked = add((root_ca, directory), &local_crls, &request, &mut fleet).await?;
+    args.consent.confirm(impact, printer)?;
+    let revoked = merge_and_publish((root_ca, directory), &local_crls, &request, &mut fleet).await?;
     let report = fleet.report(&args.person).await.with_known_users();
     if replaces_intermediate {
-        issuer::replace((root_ca, directory), &mut fleet, target).await?;
+        intermediate_ca::replace((root_ca, directory), &mut fleet, target).await?;
     }
     let (published, summary) = revoked;
-    tell(&published, &summary, &report, &mut fleet, printer).await
+    report_published(&published, &summary, &report, &mut fleet, printer).await
 }
 
 /// Publishes a CRL that merges the fleet's CRLs, `local_crls` and `request`, and retries until the fleet's active CRL
 /// covers it.
 ///
 /// Returns the fleet's response and a summary of the CRL.
-pub(super) async fn add(
-    (root_ca, directory): (&Authority, &Path),
+pub(super) async fn merge_and_publish(
+    (root_ca, directory): (&RootCa, &Path),
     local_crls: &[RevocationList],
     request: &RevokeRequest,
-    fleet: &mut FleetLists,
+    fleet: &mut PkiClient,
 ) -> Result<(v1::PublishRevocationsResponse, String), Failure> {
     let id = root_ca.id().context("cannot read the root CA's certificate")?;
     let verify = |lists: Vec<Vec<u8>>| -> Result<Vec<_>, Failure> {
-        let lists = lists.iter().map(|list| root_ca.examine(list));
+        let lists = lists.iter().map(|list| root_ca.verify_crl(list));
         lists.collect::<Result<_, _>>().map_err(Failure::invalid)
     };
-    for _ in 0..ATTEMPTS {
-        let mut previous = verify(fleet.of(&id).await?)?;
+    for _ in 0..MAX_PUBLISH_ATTEMPTS {
+        let mut previous = verify(fleet.fetch_crls(&id).await?)?;
         previous.extend(local_crls.iter().cloned());
-        let list = make(directory, root_ca, &previous, request)?;
+        let list = create_crl(directory, root_ca, &previous, request)?;
         let published = fleet.publish(list.der().to_vec()).await?;
-        let active = verify(fleet.of(&id).await?)?;
+        let active = verify(fleet.fetch_crls(&id).await?)?;
         if is_covered(&list, &active) {
-            return Ok((published, counted(&list)));
+            return Ok((published, summarise_crl(&list)));
         }
     }
-    let file = lists::file_of(directory);
+    let file = crl_files::path_in(directory);
     Err(Failure::new(
         Exit::Refused,
         format_args!(
@@ -175,29 +175,29 @@ pub(super) async fn add(
 }
 
 /// Creates the next CRL and saves it in the CA directory.
-fn make(
+fn create_crl(
     directory: &Path,
-    root_ca: &Authority,
+    root_ca: &RootCa,
     previous: &[RevocationList],
     request: &RevokeRequest,
 ) -> Result<RevocationList, Failure> {
     let list = root_ca
         .revoke(previous, request, SystemTime::now())
         .map_err(anyhow::Error::from)?;
-    replace(&lists::file_of(directory), &list)?;
-    root_ca.examine(list.as_bytes()).map_err(Failure::invalid)
+    write_private_file(&crl_files::path_in(directory), &list)?;
+    root_ca.verify_crl(list.as_bytes()).map_err(Failure::invalid)
 }
 
 /// Builds the revocation request for `args`. Holders are revoked by name. Their certificates in the ledger are also
 /// revoked by serial number, for older agents that do not support names.
-async fn request(
+async fn build_request(
     args: &RevokeArgs,
     directory: &Path,
-    mut fleet: Option<&mut FleetLists>,
+    mut fleet: Option<&mut PkiClient>,
 ) -> Result<RevokeRequest, Failure> {
     let nodes = args.node.iter().cloned().map(Holder::Node);
-    let intermediates = args.issuer.iter().cloned().map(Holder::Issuer);
-    let users = args.person.iter().cloned().map(Holder::Person);
+    let intermediates = args.issuer.iter().cloned().map(Holder::IntermediateCa);
+    let users = args.person.iter().cloned().map(Holder::User);
     let mut request = RevokeRequest {
         serials: args.serial.clone(),
         holders: nodes.chain(intermediates).chain(users).collect(),
@@ -215,7 +215,7 @@ async fn request(
                 Some(fleet) => fleet.admissions().await,
                 None => Vec::new(),
             };
-            return Err(unknown(holder, args, directory, &admissions));
+            return Err(unknown_holder_error(holder, args, directory, &admissions));
         }
         request.serials.extend(issued);
     }
@@ -224,23 +224,23 @@ async fn request(
             Failure::invalid(format_args!("{}: {error}", file.display()))
         };
         let pem = std::fs::read_to_string(file).map_err(|error| invalid(&error))?;
-        let details = certificate::describe(&pem).map_err(|error| invalid(&error))?;
+        let details = certificate::parse_pem(&pem).map_err(|error| invalid(&error))?;
         request.serials.push(details.serial);
     }
     Ok(request)
 }
 
 /// Warns if a revoked node has had its own intermediate CA, whose key can still impersonate any node.
-async fn tell_of_issuers(
+async fn warn_about_node_intermediates(
     args: &RevokeArgs,
     directory: &Path,
-    mut fleet: Option<&mut FleetLists>,
+    mut fleet: Option<&mut PkiClient>,
 ) -> Result<(), Failure> {
     for node in args.node.iter().filter(|node| !args.issuer.contains(node)) {
-        let issued = ledger::issued_to(directory, &Holder::Issuer(node.clone()))?;
+        let issued = ledger::issued_to(directory, &Holder::IntermediateCa(node.clone()))?;
         let has_intermediate = !issued.is_empty()
             || match &mut fleet {
-                Some(fleet) => fleet.has_issuer(node).await?,
+                Some(fleet) => fleet.has_intermediate(node).await?,
                 None => false,
             };
         if has_intermediate {
@@ -255,7 +255,7 @@ async fn tell_of_issuers(
 }
 
 /// Builds the error for an unknown name, which is probably misspelled and would revoke nothing.
-fn unknown(
+fn unknown_holder_error(
     holder: &Holder,
     args: &RevokeArgs,
     directory: &Path,
@@ -267,8 +267,8 @@ fn unknown(
     };
     let users = user_names(admissions);
     let suggestion = match holder {
-        Holder::Person(name) => nearest(name.as_str(), users.iter().map(String::as_str)),
-        Holder::Node(_) | Holder::Issuer(_) => None,
+        Holder::User(name) => closest_match(name.as_str(), users.iter().map(String::as_str)),
+        Holder::Node(_) | Holder::IntermediateCa(_) => None,
     };
     let suggestion = suggestion.map_or_else(String::new, |name| format!(" Did you mean {name:?}?"));
     Failure::invalid(format_args!(
@@ -277,7 +277,7 @@ fn unknown(
     ))
 }
 
-fn replace(path: &Path, text: &str) -> Result<(), Failure> {
+fn write_private_file(path: &Path, text: &str) -> Result<(), Failure> {
     let result = file::write(path, text.as_bytes(), file::PRIVATE);
     Ok(result.with_context(|| path.display().to_string())?)
 }
@@ -285,7 +285,7 @@ fn replace(path: &Path, text: &str) -> Result<(), Failure> {
 /// Publishes an existing CRL unchanged, which does not require the root CA's key.
 pub(super) async fn publish(
     file: &Path,
-    consent: Consent,
+    consent: ConfirmArgs,
     target: &Target,
     printer: Printer,
 ) -> Result<(), Failure> {
@@ -300,21 +300,21 @@ pub(super) async fn publish(
             list.len()
         )));
     }
-    let mut fleet = FleetLists::connect(target).await?;
-    let (caller, _) = credentials(target.identity.as_deref())?;
+    let mut fleet = PkiClient::connect(target).await?;
+    let (caller, _) = load_credentials(target.identity.as_deref())?;
     // If the CRL cannot be verified locally, let the fleet reject it.
-    if let Ok(list) = caller.examine(&list)
+    if let Ok(list) = caller.verify_crl(&list)
         && !is_covered(
             &list,
-            &counting(&caller, &list, &mut fleet).await.unwrap_or_default(),
+            &fetch_active_crls(&caller, &list, &mut fleet).await.unwrap_or_default(),
         )
     {
-        let impact = format!("publishing CRL {} cannot be undone: {}", list.number(), counted(&list));
-        consent.ask(impact, printer)?;
+        let impact = format!("publishing CRL {} cannot be undone: {}", list.number(), summarise_crl(&list));
+        consent.confirm(impact, printer)?;
     }
     let published = fleet.publish(list.clone()).await?;
-    let list = caller.examine(&list).map_err(|error| invalid(&error))?;
-    let active = counting(&caller, &list, &mut fleet).await?;
+    let list = caller.verify_crl(&list).map_err(|error| invalid(&error))?;
+    let active = fetch_active_crls(&caller, &list, &mut fleet).await?;
     if !is_covered(&list, &active) {
         let number = active.iter().map(RevocationList::number).max();
         return Err(Failure::new(
@@ -330,17 +330,17 @@ pub(super) async fn publish(
         ));
     }
     let report = RevocationReport::default();
-    tell(&published, &counted(&list), &report, &mut fleet, printer).await
+    report_published(&published, &summarise_crl(&list), &report, &mut fleet, printer).await
 }
 
 /// Fetches the fleet's active CRLs from the CA that signed `list`.
-async fn counting(
+async fn fetch_active_crls(
     caller: &Credentials,
     list: &RevocationList,
-    fleet: &mut FleetLists,
+    fleet: &mut PkiClient,
 ) -> Result<Vec<RevocationList>, Failure> {
-    let active = fleet.of(list.authority()).await?;
-    let active = active.iter().filter_map(|list| caller.examine(list).ok());
+    let active = fleet.fetch_crls(list.signer()).await?;
+    let active = active.iter().filter_map(|list| caller.verify_crl(list).ok());
     Ok(active.collect())
 }
 
@@ -349,17 +349,17 @@ fn is_covered(list: &RevocationList, active: &[RevocationList]) -> bool {
 }
 
 /// Prints the result of publishing a CRL, and warns about live nodes that have not received it.
-async fn tell(
+async fn report_published(
     published: &v1::PublishRevocationsResponse,
     crl_summary: &str,
     report: &RevocationReport,
-    fleet: &mut FleetLists,
+    fleet: &mut PkiClient,
     printer: Printer,
 ) -> Result<(), Failure> {
     let v1::PublishRevocationsResponse {
         authority: ca_id, number, ..
     } = published;
-    let pending = fleet.without(ca_id, *number).await?;
+    let pending = fleet.wait_for_crl(ca_id, *number).await?;
     if !pending.is_empty() {
         note(&format!(
             "{} did not receive CRL {number} within a few seconds; `hafleet status --output json` \
@@ -378,7 +378,7 @@ async fn tell(
 }
 
 /// Summarises the contents of a CRL.
-fn counted(list: &RevocationList) -> String {
+fn summarise_crl(list: &RevocationList) -> String {
     let certificates = match list.revoked().len() {
         1 => "1 certificate is revoked".to_owned(),
         count => format!("{count} certificates are revoked"),

@@ -8,7 +8,7 @@ use hafleet_kit::file;
 use pbjson_types::Duration;
 
 use super::args::TokenCommand;
-use crate::client::{Client, answer};
+use crate::client::{Client, into_message};
 use crate::failure::Failure;
 use crate::options::Target;
 use crate::print::{self, Printer, Tone, plain};
@@ -34,12 +34,12 @@ pub(super) async fn run(
                 addresses: address.iter().map(ToString::to_string).collect(),
                 issuer: issuer.map(|issuer| issuer.to_string()).unwrap_or_default(),
             });
-            let created = answer(client.admin.create_join_token(request).await)?;
+            let created = into_message(client.admin.create_join_token(request).await)?;
             match out {
                 Some(file) => {
-                    write(&file, &created.token)?;
+                    write_token_file(&file, &created.token)?;
                     let info = created.info.unwrap_or_default();
-                    printer.answer(&info, |info| {
+                    printer.print(&info, |info| {
                         format!(
                             "wrote token {} (issued by {}) to {}",
                             info.id,
@@ -49,28 +49,28 @@ pub(super) async fn run(
                     })
                 }
                 // Print only the token, so that it can be piped to another command.
-                None => printer.answer(&created, |created| created.token.clone()),
+                None => printer.print(&created, |created| created.token.clone()),
             }
         }
         TokenCommand::List => {
             let request = client.request(v1::ListJoinTokensRequest::default());
-            let response = answer(client.admin.list_join_tokens(request).await)?;
-            printer.answer(&response, table)
+            let response = into_message(client.admin.list_join_tokens(request).await)?;
+            printer.print(&response, table)
         }
         TokenCommand::Remove { id } => {
             let request = client.request(v1::RemoveJoinTokenRequest {
                 id: id.clone(),
                 this_node_only: false,
             });
-            let removed = answer(client.admin.remove_join_token(request).await)?;
-            printer.answer(&removed, |removed| {
+            let removed = into_message(client.admin.remove_join_token(request).await)?;
+            printer.print(&removed, |removed| {
                 format!("revoked token {id} (issued by {})", removed.issuer)
             })
         }
     }
 }
 
-fn write(path: &Path, token: &str) -> Result<(), Failure> {
+fn write_token_file(path: &Path, token: &str) -> Result<(), Failure> {
     let result = file::write_new(path, format!("{token}\n").as_bytes(), file::PRIVATE);
     Ok(result.with_context(|| path.display().to_string())?)
 }

@@ -3,9 +3,9 @@
 use std::time::Duration;
 
 use clap::Args;
-use hafleet_query::Share;
+use hafleet_query::Percentage;
 
-use super::plan::AtATime;
+use super::plan::BatchSize;
 use crate::options::{duration, long_duration};
 
 /// Options of `backend roll`.
@@ -19,10 +19,10 @@ pub(crate) struct RollArgs {
     pub(crate) servers: Vec<String>,
     /// Number or percentage of servers to take out of service concurrently, such as 25% [default: 2, or 1 with fewer than 10 servers]
     #[arg(long, value_name = "N")]
-    pub(crate) at_a_time: Option<AtATime>,
+    pub(crate) at_a_time: Option<BatchSize>,
     /// Percentage of active servers that must stay up [default: 80%, or all but one with fewer than 5 servers]
     #[arg(long, value_name = "SHARE")]
-    pub(crate) min_up: Option<Share>,
+    pub(crate) min_up: Option<Percentage>,
     /// Time to wait for a server's sessions to close before running the command anyway [default: 1m]
     #[arg(long, value_parser = duration, value_name = "DURATION")]
     pub(crate) drain_timeout: Option<Duration>,

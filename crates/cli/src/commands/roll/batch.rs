@@ -9,76 +9,76 @@ use tokio::sync::mpsc;
 use tokio::time::Instant;
 
 use super::Roll;
-use super::command::{self, Subject};
+use super::command::{self, CommandTarget};
 use super::events::Event;
-use super::sighting::Sighting;
+use super::snapshot::BackendSnapshot;
 use crate::failure::{Exit, Failure};
 
-const LOOK_AGAIN: Duration = Duration::from_millis(200);
+const POLL_INTERVAL: Duration = Duration::from_millis(200);
 
 /// The minimum time for requests that arrived just before maintenance to complete.
-const LAST_REQUESTS: Duration = Duration::from_secs(5);
+const MIN_MAINTENANCE_WAIT: Duration = Duration::from_secs(5);
 
 /// The reason why a roll stops early.
-pub(super) enum Stopped {
+pub(super) enum StopReason {
     /// The servers that failed, each with the reason.
-    Failed(Vec<(String, String)>),
+    ServersFailed(Vec<(String, String)>),
     /// Taking more servers out of service would be unsafe.
-    Refused(Failure),
+    Unsafe(Failure),
     /// The user interrupted the roll.
-    Asked,
+    Interrupted,
     /// A request to the fleet failed or did not take effect.
-    Broken(Failure),
+    FleetError(Failure),
 }
 
-impl From<Failure> for Stopped {
+impl From<Failure> for StopReason {
     fn from(failure: Failure) -> Self {
-        Self::Broken(failure)
+        Self::FleetError(failure)
     }
 }
 
-impl Stopped {
+impl StopReason {
     pub(super) fn exit(&self) -> Exit {
         match self {
-            Self::Failed(_) | Self::Asked => Exit::Failed,
-            Self::Refused(failure) | Self::Broken(failure) => failure.exit,
+            Self::ServersFailed(_) | Self::Interrupted => Exit::Failed,
+            Self::Unsafe(failure) | Self::FleetError(failure) => failure.exit,
         }
     }
 }
 
-impl fmt::Display for Stopped {
+impl fmt::Display for StopReason {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
-            Self::Failed(failed) => {
+            Self::ServersFailed(failed) => {
                 let lines: Vec<_> = failed
                     .iter()
                     .map(|(server, reason)| format!("{server}: {reason}"))
                     .collect();
                 f.write_str(&lines.join("\n"))
             }
-            Self::Refused(failure) | Self::Broken(failure) => failure.fmt(f),
-            Self::Asked => f.write_str("interrupted"),
+            Self::Unsafe(failure) | Self::FleetError(failure) => failure.fmt(f),
+            Self::Interrupted => f.write_str("interrupted"),
         }
     }
 }
 
 /// The result of waiting for a condition on several servers.
-enum Waited {
+enum WaitOutcome {
     /// All servers meet the condition.
-    All,
+    Satisfied,
     /// The servers that did not meet the condition in time, each with the reason.
-    Late(Vec<(String, String)>),
-    Asked,
+    TimedOut(Vec<(String, String)>),
+    Interrupted,
 }
 
 impl Roll<'_> {
     /// Takes `batch` out of service, runs the command for each server, and returns them to service. `before` is the
     /// backend's state before the batch.
-    pub(super) async fn batch(
+    pub(super) async fn run_batch(
         &mut self,
         batch: &[String],
-        before: &Sighting,
-    ) -> Result<(), Stopped> {
+        before: &BackendSnapshot,
+    ) -> Result<(), StopReason> {
         let mut newly_drained = Vec::new();
         for server in batch {
             // Write the journal first: restoring a server unnecessarily is harmless, but forgetting a drained server is
@@ -86,52 +86,52 @@ impl Roll<'_> {
             let is_new = !self.journal.record.out.contains(server);
             if is_new {
                 self.journal
-                    .note(|record| record.out.push(server.clone()))?;
+                    .update(|record| record.out.push(server.clone()))?;
                 newly_drained.push(server.clone());
             }
             // A server that an earlier run left in maintenance stays there, because draining would admit sticky
             // sessions again.
-            if is_new || !before.open(server).is_empty() {
-                self.set(server, ServerState::Drain).await?;
-                self.events.tell(&Event::Draining { server })?;
+            if is_new || !before.not_in_maintenance_on(server).is_empty() {
+                self.set_state(server, ServerState::Drain).await?;
+                self.events.emit(&Event::Draining { server })?;
             }
         }
-        if let Some(stop_reason) = self.closed(batch).await? {
-            self.put_back(&newly_drained).await?;
+        if let Some(stop_reason) = self.quiesce(batch).await? {
+            self.restore(&newly_drained).await?;
             return Err(stop_reason);
         }
         let mut failed = Vec::new();
-        let succeeded = self.commands(batch, &mut failed).await?;
-        let healthy = self.sound(&succeeded, &mut failed).await?;
-        self.ready(&healthy, &mut failed).await?;
-        let replaced = self.replaced(&succeeded).await?;
+        let succeeded = self.run_commands(batch, &mut failed).await?;
+        let healthy = self.wait_until_healthy(&succeeded, &mut failed).await?;
+        self.return_to_service(&healthy, &mut failed).await?;
+        let replaced = self.complete_replaced(&succeeded).await?;
         for (server, reason) in &failed {
-            self.events.tell(&Event::Failed { server, reason })?;
+            self.events.emit(&Event::Failed { server, reason })?;
         }
         if !failed.is_empty() {
-            return Err(Stopped::Failed(failed));
+            return Err(StopReason::ServersFailed(failed));
         }
-        self.successors(&replaced, before).await
+        self.wait_for_replacements(&replaced, before).await
     }
 
     /// Waits for the sessions of draining servers to close, and then puts the servers into maintenance. Returns the
     /// reason if the roll must stop.
     ///
     /// A draining server still receives sticky sessions. In maintenance, those clients move to another server.
-    async fn closed(&mut self, batch: &[String]) -> Result<Option<Stopped>, Failure> {
+    async fn quiesce(&mut self, batch: &[String]) -> Result<Option<StopReason>, Failure> {
         let timeout = self.journal.record.plan.drain_timeout;
         let deadline = Instant::now() + timeout;
-        let sessions = |snapshot: &Sighting, server: &str| match snapshot.sessions(server) {
+        let sessions = |snapshot: &BackendSnapshot, server: &str| match snapshot.sessions(server) {
             0 => None,
             sessions => Some(format!("{sessions} sessions")),
         };
         let outcome = self
-            .wait(
+            .wait_for(
                 "waiting for sessions to close",
                 batch,
                 timeout,
                 true,
-                |snapshot, server| match snapshot.sending(server).join(", ") {
+                |snapshot, server| match snapshot.in_rotation_on(server).join(", ") {
                     sending if !sending.is_empty() => {
                         Some(format!("still receiving traffic from {sending}"))
                     }
@@ -139,84 +139,84 @@ impl Roll<'_> {
                 },
             )
             .await;
-        if matches!(outcome, Waited::Asked) {
-            return Ok(Some(Stopped::Asked));
+        if matches!(outcome, WaitOutcome::Interrupted) {
+            return Ok(Some(StopReason::Interrupted));
         }
         for server in batch {
-            self.set(server, ServerState::Maint).await?;
+            self.set_state(server, ServerState::Maint).await?;
         }
         let remaining = deadline.saturating_duration_since(Instant::now());
         let outcome = self
-            .wait(
+            .wait_for(
                 "waiting for maintenance",
                 batch,
-                remaining.max(LAST_REQUESTS),
+                remaining.max(MIN_MAINTENANCE_WAIT),
                 true,
-                |snapshot, server| match snapshot.open(server).join(", ") {
+                |snapshot, server| match snapshot.not_in_maintenance_on(server).join(", ") {
                     reachable if !reachable.is_empty() => Some(format!("not yet in maintenance on {reachable}")),
                     _ => sessions(snapshot, server),
                 },
             )
             .await;
-        if matches!(outcome, Waited::Asked) {
-            return Ok(Some(Stopped::Asked));
+        if matches!(outcome, WaitOutcome::Interrupted) {
+            return Ok(Some(StopReason::Interrupted));
         }
         // The wait may have timed out because a load balancer did not respond or did not apply the override.
-        let snapshot = match self.hands.see().await {
+        let snapshot = match self.fleet.snapshot().await {
             Ok(snapshot) => snapshot,
-            Err(failure) => return Ok(Some(Stopped::Broken(failure))),
+            Err(failure) => return Ok(Some(StopReason::FleetError(failure))),
         };
-        let mut reachable = batch.iter().filter(|server| !snapshot.open(server).is_empty());
+        let mut reachable = batch.iter().filter(|server| !snapshot.not_in_maintenance_on(server).is_empty());
         if let Some(server) = reachable.next() {
-            let lbs = snapshot.open(server).join(", ");
+            let lbs = snapshot.not_in_maintenance_on(server).join(", ");
             let message = format!(
                 "{server} is still not in maintenance on {lbs} after {timeout:?}, and may receive traffic"
             );
             let failure = Failure::new(Exit::Unreachable, message);
-            return Ok(Some(Stopped::Broken(failure)));
+            return Ok(Some(StopReason::FleetError(failure)));
         }
         for server in batch {
             let sessions = snapshot.sessions(server);
-            self.events.tell(&Event::Drained { server, sessions })?;
+            self.events.emit(&Event::Drained { server, sessions })?;
         }
         Ok(None)
     }
 
     /// Returns servers to service whose command has not run. Callers exclude servers that an earlier run left out of
     /// service.
-    async fn put_back(&mut self, batch: &[String]) -> Result<(), Failure> {
+    async fn restore(&mut self, batch: &[String]) -> Result<(), Failure> {
         for server in batch {
-            self.set(server, ServerState::Ready).await?;
+            self.set_state(server, ServerState::Ready).await?;
             self.journal
-                .note(|record| record.out.retain(|out| out != server))?;
-            self.events.tell(&Event::PutBack { server })?;
+                .update(|record| record.out.retain(|out| out != server))?;
+            self.events.emit(&Event::PutBack { server })?;
         }
         Ok(())
     }
 
     /// Runs the command concurrently for all servers in `batch`, and returns those for which it succeeded.
-    async fn commands(
+    async fn run_commands(
         &mut self,
         batch: &[String],
         failed: &mut Vec<(String, String)>,
     ) -> Result<Vec<String>, Failure> {
-        let snapshot = self.hands.see().await?;
+        let snapshot = self.fleet.snapshot().await?;
         let plan = self.journal.record.plan.clone();
         let targets: Vec<_> = batch
             .iter()
-            .map(|server| self.subject(server, &snapshot))
+            .map(|server| self.command_target(server, &snapshot))
             .collect();
         for target in &targets {
-            self.events.tell(&Event::Running {
+            self.events.emit(&Event::Running {
                 server: &target.server,
-                command: &target.fill(&plan.command),
+                command: &target.expand(&plan.command),
             })?;
         }
-        let (output, mut lines) = mpsc::channel::<command::Line>(64);
+        let (output, mut lines) = mpsc::channel::<command::OutputLine>(64);
         let events = self.events;
         let printer_task = tokio::spawn(async move {
             while let Some(line) = lines.recv().await {
-                events.tell(&Event::Output {
+                events.emit(&Event::Output {
                     server: &line.server,
                     stream: line.stream,
                     line: &line.text,
@@ -225,7 +225,7 @@ impl Roll<'_> {
             Ok::<(), Failure>(())
         });
         let runs = targets.iter().map(|target| {
-            let (output, kill) = (output.clone(), self.interrupt.kills());
+            let (output, kill) = (output.clone(), self.interrupt.kill_signal());
             let start = Instant::now();
             let timeout = plan.command_timeout;
             let argv = &plan.command;
@@ -241,7 +241,7 @@ impl Roll<'_> {
         for (server, (result, seconds)) in batch.iter().zip(results) {
             match result {
                 Ok(()) => {
-                    self.events.tell(&Event::Ran { server, seconds })?;
+                    self.events.emit(&Event::Ran { server, seconds })?;
                     succeeded.push(server.clone());
                 }
                 Err(reason) => failed.push((server.clone(), reason)),
@@ -250,9 +250,9 @@ impl Roll<'_> {
         Ok(succeeded)
     }
 
-    fn subject(&self, server: &str, snapshot: &Sighting) -> Subject {
+    fn command_target(&self, server: &str, snapshot: &BackendSnapshot) -> CommandTarget {
         let (address, port) = snapshot.address(server);
-        Subject {
+        CommandTarget {
             server: server.to_owned(),
             address,
             port,
@@ -262,7 +262,7 @@ impl Roll<'_> {
 
     /// Keeps `servers` in maintenance for the settle time, and then sets them to drain, because maintenance disables
     /// health checks. Returns the servers whose checks pass or that no longer exist.
-    async fn sound(
+    async fn wait_until_healthy(
         &mut self,
         servers: &[String],
         failed: &mut Vec<(String, String)>,
@@ -274,17 +274,17 @@ impl Roll<'_> {
         let (settle, timeout) = (plan.settle, plan.up_timeout);
         tokio::time::sleep(settle).await;
         for server in servers {
-            self.set_if_there(server, ServerState::Drain).await?;
+            self.set_state_if_present(server, ServerState::Drain).await?;
         }
         let outcome = self
-            .wait(
+            .wait_for(
                 "waiting for health checks to pass",
                 servers,
                 timeout,
                 false,
                 |snapshot, server| match (
-                    snapshot.unchecked(server).as_slice(),
-                    snapshot.failing(server).as_slice(),
+                    snapshot.in_maintenance_on(server).as_slice(),
+                    snapshot.failing_on(server).as_slice(),
                 ) {
                     ([], []) => None,
                     ([], lbs) => Some(format!("health checks are failing on {}", lbs.join(", "))),
@@ -292,12 +292,12 @@ impl Roll<'_> {
                 },
             )
             .await;
-        Ok(split(servers, outcome, failed))
+        Ok(partition_by_outcome(servers, outcome, failed))
     }
 
     /// Sets `servers` to ready, and waits until every load balancer reports them up. Servers that do not come up are
     /// drained again.
-    async fn ready(
+    async fn return_to_service(
         &mut self,
         servers: &[String],
         failed: &mut Vec<(String, String)>,
@@ -306,18 +306,18 @@ impl Roll<'_> {
             return Ok(());
         }
         for server in servers {
-            self.set_if_there(server, ServerState::Ready).await?;
+            self.set_state_if_present(server, ServerState::Ready).await?;
         }
         let timeout = self.journal.record.plan.up_timeout;
         let outcome = self
-            .wait(
+            .wait_for(
                 "waiting until up on all load balancers",
                 servers,
                 timeout,
                 false,
                 |snapshot, server| {
-                    let up = snapshot.up(server).join(", ");
-                    (snapshot.has(server) && !snapshot.is_up(server)).then(|| match up.as_str() {
+                    let up = snapshot.up_on(server).join(", ");
+                    (snapshot.contains(server) && !snapshot.is_up(server)).then(|| match up.as_str() {
                         "" => "not up on any load balancer".to_owned(),
                         up => format!("up only on {up}"),
                     })
@@ -325,22 +325,22 @@ impl Roll<'_> {
             )
             .await;
         let mut pending = Vec::new();
-        let snapshot = self.hands.see().await?;
-        for server in split(servers, outcome, &mut pending) {
-            if snapshot.has(&server) {
-                self.done(&server)?;
-                self.events.tell(&Event::Up { server: &server })?;
+        let snapshot = self.fleet.snapshot().await?;
+        for server in partition_by_outcome(servers, outcome, &mut pending) {
+            if snapshot.contains(&server) {
+                self.mark_done(&server)?;
+                self.events.emit(&Event::Up { server: &server })?;
             }
         }
         for (server, _) in &pending {
-            self.set_if_there(server, ServerState::Drain).await?;
+            self.set_state_if_present(server, ServerState::Drain).await?;
         }
         failed.append(&mut pending);
         Ok(())
     }
 
-    fn done(&mut self, server: &String) -> Result<(), Failure> {
-        self.journal.note(|record| {
+    fn mark_done(&mut self, server: &String) -> Result<(), Failure> {
+        self.journal.update(|record| {
             record.out.retain(|out| out != server);
             record.done.push(server.clone());
         })
@@ -348,20 +348,20 @@ impl Roll<'_> {
 
     /// Marks as done, and returns, those of `servers` that no load balancer has any more, because the command replaced
     /// them.
-    pub(super) async fn replaced(&mut self, servers: &[String]) -> Result<Vec<String>, Failure> {
+    pub(super) async fn complete_replaced(&mut self, servers: &[String]) -> Result<Vec<String>, Failure> {
         if servers
             .iter()
             .all(|server| !self.journal.record.out.contains(server))
         {
             return Ok(Vec::new());
         }
-        let snapshot = self.hands.see().await?;
+        let snapshot = self.fleet.snapshot().await?;
         let mut replaced = Vec::new();
-        for server in servers.iter().filter(|server| !snapshot.has(server)) {
+        for server in servers.iter().filter(|server| !snapshot.contains(server)) {
             // Clear the override, which would otherwise apply to a new server with the same name.
-            self.set_if_there(server, ServerState::Ready).await?;
-            self.done(server)?;
-            self.events.tell(&Event::Replaced { server })?;
+            self.set_state_if_present(server, ServerState::Ready).await?;
+            self.mark_done(server)?;
+            self.events.emit(&Event::Replaced { server })?;
             replaced.push(server.clone());
         }
         Ok(replaced)
@@ -369,16 +369,16 @@ impl Roll<'_> {
 
     /// Waits until as many new servers are up as were replaced, so that the next safety check sees the backend at full
     /// strength.
-    async fn successors(&mut self, replaced: &[String], before: &Sighting) -> Result<(), Stopped> {
+    async fn wait_for_replacements(&mut self, replaced: &[String], before: &BackendSnapshot) -> Result<(), StopReason> {
         let timeout = self.journal.record.plan.up_timeout;
         let outcome = self
-            .wait(
+            .wait_for(
                 "waiting for a replacement server",
                 replaced,
                 timeout,
                 true,
                 |snapshot, _| {
-                    let new = snapshot.names().iter().filter(|name| !before.has(name));
+                    let new = snapshot.names().iter().filter(|name| !before.contains(name));
                     let up = new.filter(|name| snapshot.is_up(name)).count();
                     let is_complete = up >= replaced.len();
                     (!is_complete).then(|| "no replacement server is up".to_owned())
@@ -386,65 +386,65 @@ impl Roll<'_> {
             )
             .await;
         match outcome {
-            Waited::All => Ok(()),
-            Waited::Asked => Err(Stopped::Asked),
-            Waited::Late(pending) => Err(Stopped::Failed(pending)),
+            WaitOutcome::Satisfied => Ok(()),
+            WaitOutcome::Interrupted => Err(StopReason::Interrupted),
+            WaitOutcome::TimedOut(pending) => Err(StopReason::ServersFailed(pending)),
         }
     }
 
     /// Sets a server's state, and ignores the error if the server no longer exists.
-    async fn set_if_there(&mut self, server: &str, state: ServerState) -> Result<(), Failure> {
-        let Err(failure) = self.set(server, state).await else {
+    async fn set_state_if_present(&mut self, server: &str, state: ServerState) -> Result<(), Failure> {
+        let Err(failure) = self.set_state(server, state).await else {
             return Ok(());
         };
-        match self.hands.see().await {
-            Ok(snapshot) if !snapshot.has(server) => Ok(()),
+        match self.fleet.snapshot().await {
+            Ok(snapshot) if !snapshot.contains(server) => Ok(()),
             _ => Err(failure),
         }
     }
 
     /// Polls until `pending_reason` returns `None` for all `servers`.
-    async fn wait(
+    async fn wait_for(
         &mut self,
         label: &str,
         servers: &[String],
         timeout: Duration,
         is_interruptible: bool,
-        pending_reason: impl Fn(&Sighting, &str) -> Option<String>,
-    ) -> Waited {
+        pending_reason: impl Fn(&BackendSnapshot, &str) -> Option<String>,
+    ) -> WaitOutcome {
         let deadline = Instant::now() + timeout;
         if servers.is_empty() {
-            return Waited::All;
+            return WaitOutcome::Satisfied;
         }
-        let mut progress = self.events.wait(format!("{}: {label}", servers.join(", ")));
+        let mut progress = self.events.progress(format!("{}: {label}", servers.join(", ")));
         loop {
-            let pending: Vec<_> = match tokio::time::timeout_at(deadline, self.hands.see()).await {
+            let pending: Vec<_> = match tokio::time::timeout_at(deadline, self.fleet.snapshot()).await {
                 Ok(Ok(snapshot)) => servers
                     .iter()
                     .filter_map(|server| Some((server.clone(), pending_reason(&snapshot, server)?)))
                     .collect(),
-                Ok(Err(failure)) => every(servers, &failure.to_string()),
-                Err(_) => every(servers, "timed out waiting for a response"),
+                Ok(Err(failure)) => with_reason(servers, &failure.to_string()),
+                Err(_) => with_reason(servers, "timed out waiting for a response"),
             };
             if pending.is_empty() {
-                return Waited::All;
+                return WaitOutcome::Satisfied;
             }
-            if is_interruptible && self.interrupt.is_asked() {
-                return Waited::Asked;
+            if is_interruptible && self.interrupt.is_stop_requested() {
+                return WaitOutcome::Interrupted;
             }
-            if Instant::now() + LOOK_AGAIN >= deadline {
-                return Waited::Late(pending);
+            if Instant::now() + POLL_INTERVAL >= deadline {
+                return WaitOutcome::TimedOut(pending);
             }
             let reasons = pending
                 .iter()
                 .map(|(server, reason)| format!("{server}: {reason}"));
-            progress.say(reasons.collect::<Vec<_>>().join("; "));
-            tokio::time::sleep(LOOK_AGAIN).await;
+            progress.set_message(reasons.collect::<Vec<_>>().join("; "));
+            tokio::time::sleep(POLL_INTERVAL).await;
         }
     }
 }
 
-fn every(servers: &[String], reason: &str) -> Vec<(String, String)> {
+fn with_reason(servers: &[String], reason: &str) -> Vec<(String, String)> {
     let pairs = servers
         .iter()
         .map(|server| (server.clone(), reason.to_owned()));
@@ -452,10 +452,10 @@ fn every(servers: &[String], reason: &str) -> Vec<(String, String)> {
 }
 
 /// Returns the servers that met a wait's condition, and appends the others to `failed`.
-fn split(servers: &[String], outcome: Waited, failed: &mut Vec<(String, String)>) -> Vec<String> {
+fn partition_by_outcome(servers: &[String], outcome: WaitOutcome, failed: &mut Vec<(String, String)>) -> Vec<String> {
     let pending = match outcome {
-        Waited::All | Waited::Asked => Vec::new(),
-        Waited::Late(pending) => pending,
+        WaitOutcome::Satisfied | WaitOutcome::Interrupted => Vec::new(),
+        WaitOutcome::TimedOut(pending) => pending,
     };
     let is_pending = |server: &&String| pending.iter().any(|(name, _)| name == *server);
     let succeeded = servers

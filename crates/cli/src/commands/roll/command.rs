@@ -10,22 +10,22 @@ use tokio::sync::{mpsc, watch};
 use tokio::task::JoinHandle;
 
 /// The time to wait for output from background processes after the command has exited.
-const LAST_WORDS: Duration = Duration::from_millis(500);
+const OUTPUT_TIMEOUT: Duration = Duration::from_millis(500);
 /// The time between SIGTERM and SIGKILL.
-const GRACE: Duration = Duration::from_secs(5);
+const KILL_GRACE_PERIOD: Duration = Duration::from_secs(5);
 
 /// The server for which a command runs.
 #[derive(Debug, Clone)]
-pub(super) struct Subject {
+pub(super) struct CommandTarget {
     pub(super) server: String,
     pub(super) address: String,
     pub(super) port: String,
     pub(super) backend: String,
 }
 
-impl Subject {
+impl CommandTarget {
     /// Substitutes the placeholders in `argv`.
-    pub(super) fn fill(&self, argv: &[String]) -> Vec<String> {
+    pub(super) fn expand(&self, argv: &[String]) -> Vec<String> {
         let values = [
             ("{server}", &self.server),
             ("{address}", &self.address),
@@ -42,7 +42,7 @@ impl Subject {
 
 /// A line of a command's output.
 #[derive(Debug)]
-pub(super) struct Line {
+pub(super) struct OutputLine {
     pub(super) server: String,
     pub(super) stream: &'static str,
     pub(super) text: String,
@@ -53,42 +53,42 @@ pub(super) struct Line {
 /// # Errors
 /// Returns the reason if the command could not start, failed or was terminated.
 pub(super) async fn run(
-    target: &Subject,
+    target: &CommandTarget,
     argv: &[String],
     timeout: Duration,
-    output: mpsc::Sender<Line>,
+    output: mpsc::Sender<OutputLine>,
     mut kill: watch::Receiver<bool>,
 ) -> Result<(), String> {
-    let mut child = start(target, argv)?;
+    let mut child = spawn(target, argv)?;
     let readers = [
         child
             .stdout
             .take()
-            .map(|pipe| read(pipe, "stdout", target, &output)),
+            .map(|pipe| forward_output(pipe, "stdout", target, &output)),
         child
             .stderr
             .take()
-            .map(|pipe| read(pipe, "stderr", target, &output)),
+            .map(|pipe| forward_output(pipe, "stderr", target, &output)),
     ];
     let result = tokio::select! {
-        status = child.wait() => judge(status),
+        status = child.wait() => check_exit_status(status),
         () = tokio::time::sleep(timeout) => {
-            end(&mut child).await;
+            terminate(&mut child).await;
             Err(format!("the command timed out after {timeout:?} and was terminated"))
         }
         _ = kill.wait_for(|kill| *kill) => {
-            end(&mut child).await;
+            terminate(&mut child).await;
             Err("the command was terminated by an interrupt".to_owned())
         }
     };
     for reader in readers.into_iter().flatten() {
-        finish(reader).await;
+        join_reader(reader).await;
     }
     result
 }
 
-fn start(target: &Subject, argv: &[String]) -> Result<Child, String> {
-    let argv = target.fill(argv);
+fn spawn(target: &CommandTarget, argv: &[String]) -> Result<Child, String> {
+    let argv = target.expand(argv);
     let (program, arguments) = argv.split_first().ok_or("no command specified")?;
     let mut command = Command::new(program);
     command
@@ -109,7 +109,7 @@ fn start(target: &Subject, argv: &[String]) -> Result<Child, String> {
         .map_err(|error| format!("cannot run {program}: {error}"))
 }
 
-fn judge(status: std::io::Result<ExitStatus>) -> Result<(), String> {
+fn check_exit_status(status: std::io::Result<ExitStatus>) -> Result<(), String> {
     match status {
         Ok(status) if status.success() => Ok(()),
         Ok(status) => Err(format!("the command failed with {status}")),
@@ -118,7 +118,7 @@ fn judge(status: std::io::Result<ExitStatus>) -> Result<(), String> {
 }
 
 /// Sends SIGTERM to the command's process group, and SIGKILL after the grace period.
-async fn end(child: &mut Child) {
+async fn terminate(child: &mut Child) {
     let group = child.id().and_then(|id| Pid::from_raw(id.cast_signed()));
     let send = |signal| {
         if let Some(group) = group {
@@ -127,17 +127,17 @@ async fn end(child: &mut Child) {
         }
     };
     send(Signal::TERM);
-    if tokio::time::timeout(GRACE, child.wait()).await.is_err() {
+    if tokio::time::timeout(KILL_GRACE_PERIOD, child.wait()).await.is_err() {
         send(Signal::KILL);
         let _ = child.wait().await;
     }
 }
 
-fn read(
+fn forward_output(
     pipe: impl AsyncRead + Unpin + Send + 'static,
     stream: &'static str,
-    target: &Subject,
-    output: &mpsc::Sender<Line>,
+    target: &CommandTarget,
+    output: &mpsc::Sender<OutputLine>,
 ) -> JoinHandle<()> {
     let (server, output) = (target.server.clone(), output.clone());
     tokio::spawn(async move {
@@ -148,7 +148,7 @@ fn read(
             .is_ok_and(|count| count > 0)
         {
             let text = String::from_utf8_lossy(&bytes);
-            let line = Line {
+            let line = OutputLine {
                 server: server.clone(),
                 stream,
                 text: text.trim_end_matches(['\n', '\r']).to_owned(),
@@ -162,8 +162,8 @@ fn read(
 }
 
 /// Waits briefly for remaining output. A daemon that the command started may keep the pipe open indefinitely.
-async fn finish(mut reader: JoinHandle<()>) {
-    if tokio::time::timeout(LAST_WORDS, &mut reader).await.is_err() {
+async fn join_reader(mut reader: JoinHandle<()>) {
+    if tokio::time::timeout(OUTPUT_TIMEOUT, &mut reader).await.is_err() {
         reader.abort();
     }
 }
@@ -174,8 +174,8 @@ mod tests {
 
     use super::*;
 
-    fn subject() -> Subject {
-        Subject {
+    fn test_target() -> CommandTarget {
+        CommandTarget {
             server: "s1".into(),
             address: "10.0.0.5".into(),
             port: "8080".into(),
@@ -183,11 +183,11 @@ mod tests {
         }
     }
 
-    async fn shell(script: &str, timeout: Duration) -> (Result<(), String>, Vec<String>) {
+    async fn run_shell(script: &str, timeout: Duration) -> (Result<(), String>, Vec<String>) {
         let (output, mut lines) = mpsc::channel(16);
         let (_kill, killed) = watch::channel(false);
         let argv = ["sh".to_owned(), "-c".to_owned(), script.to_owned()];
-        let result = run(&subject(), &argv, timeout, output, killed).await;
+        let result = run(&test_target(), &argv, timeout, output, killed).await;
         let mut texts = Vec::new();
         while let Some(line) = lines.recv().await {
             texts.push(format!("{}:{}", line.stream, line.text));
@@ -199,22 +199,22 @@ mod tests {
     #[test]
     fn only_known_placeholders_are_substituted() {
         let argv = ["ssh".to_owned(), "{server}:{port} ${x} {other}".to_owned()];
-        assert_eq!(subject().fill(&argv), ["ssh", "s1:8080 ${x} {other}"]);
+        assert_eq!(test_target().expand(&argv), ["ssh", "s1:8080 ${x} {other}"]);
     }
 
     #[tokio::test]
     async fn command_gets_server_environment_and_reports_failure() {
         let minute = Duration::from_secs(60);
         let script = "echo $HAFLEET_SERVER $HAFLEET_ADDRESS; echo {backend} >&2";
-        let (result, lines) = shell(script, minute).await;
+        let (result, lines) = run_shell(script, minute).await;
         assert_eq!(result, Ok(()));
         assert_eq!(lines, ["stderr:app", "stdout:s1 10.0.0.5"]);
-        let (result, _) = shell("exit 7", minute).await;
+        let (result, _) = run_shell("exit 7", minute).await;
         assert!(result.unwrap_err().contains("exit status: 7"));
         let (output, _lines) = mpsc::channel(1);
         let (_kill, killed) = watch::channel(false);
         let argv = ["/nonexistent/program".to_owned()];
-        let result = run(&subject(), &argv, minute, output, killed).await;
+        let result = run(&test_target(), &argv, minute, output, killed).await;
         assert!(
             result
                 .unwrap_err()
@@ -226,7 +226,7 @@ mod tests {
     async fn timeout_terminates_command_and_children() {
         let started = Instant::now();
         let script = "echo begun; sleep 1000 & sleep 1000";
-        let (result, lines) = shell(script, Duration::from_millis(300)).await;
+        let (result, lines) = run_shell(script, Duration::from_millis(300)).await;
         assert!(result.unwrap_err().contains("timed out"), "{lines:?}");
         assert_eq!(lines, ["stdout:begun"]);
         assert!(started.elapsed() < Duration::from_secs(60));
@@ -235,7 +235,7 @@ mod tests {
     #[tokio::test]
     async fn daemon_holding_stdout_does_not_block() {
         let started = Instant::now();
-        let (result, lines) = shell("echo $$; sleep 30 &", Duration::from_secs(60)).await;
+        let (result, lines) = run_shell("echo $$; sleep 30 &", Duration::from_secs(60)).await;
         assert_eq!((result, lines.len()), (Ok(()), 1));
         assert!(started.elapsed() < Duration::from_secs(25));
     }

@@ -58,7 +58,7 @@ pub(super) enum Event<'a> {
 }
 
 impl Event<'_> {
-    fn words(&self) -> String {
+    fn to_text(&self) -> String {
         match self {
             Self::Begun {
                 backend,
@@ -106,19 +106,19 @@ impl Event<'_> {
 
 /// Prints events in the selected output format.
 #[derive(Debug, Clone, Copy)]
-pub(super) struct Events {
+pub(super) struct EventPrinter {
     printer: Printer,
 }
 
-impl Events {
+impl EventPrinter {
     pub(super) fn new(printer: Printer) -> Self {
         Self { printer }
     }
 
     /// Prints `event`. A closed pipe is not an error, because stopping would leave servers out of service.
-    pub(super) fn tell(self, event: &Event<'_>) -> Result<(), Failure> {
+    pub(super) fn emit(self, event: &Event<'_>) -> Result<(), Failure> {
         match self.printer.format() {
-            Format::Table => print::line(&event.words()),
+            Format::Table => print::line(&event.to_text()),
             Format::Json => {
                 print::line(&serde_json::to_string(event).map_err(anyhow::Error::from)?)
             }
@@ -131,7 +131,7 @@ impl Events {
     }
 
     /// Starts a progress indicator.
-    pub(super) fn wait(self, label: String) -> Progress {
-        Progress::begin(label)
+    pub(super) fn progress(self, label: String) -> Progress {
+        Progress::start(label)
     }
 }

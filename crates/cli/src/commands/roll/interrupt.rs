@@ -10,8 +10,8 @@ use crate::print::note;
 /// The stop requests received through signals.
 #[derive(Debug, Clone)]
 pub(super) struct Interrupt {
-    is_asked: watch::Receiver<bool>,
-    kills: watch::Receiver<bool>,
+    stop: watch::Receiver<bool>,
+    kill: watch::Receiver<bool>,
 }
 
 impl Interrupt {
@@ -36,15 +36,15 @@ impl Interrupt {
                 }
             }
         });
-        Ok(Self { is_asked: stop, kills: kill_receiver })
+        Ok(Self { stop, kill: kill_receiver })
     }
 
-    pub(super) fn is_asked(&self) -> bool {
-        *self.is_asked.borrow()
+    pub(super) fn is_stop_requested(&self) -> bool {
+        *self.stop.borrow()
     }
 
     /// Returns a receiver that becomes true when running commands must be terminated.
-    pub(super) fn kills(&self) -> watch::Receiver<bool> {
-        self.kills.clone()
+    pub(super) fn kill_signal(&self) -> watch::Receiver<bool> {
+        self.kill.clone()
     }
 }

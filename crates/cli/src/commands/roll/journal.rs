@@ -11,7 +11,7 @@ use rustix::fs::FlockOperation;
 use serde::{Deserialize, Serialize};
 
 use super::plan::Plan;
-use crate::client::home;
+use crate::client::home_dir;
 use crate::failure::{Exit, Failure};
 
 /// The version of the file format.
@@ -44,56 +44,56 @@ pub(super) struct Journal {
 
 /// The action to take if an incomplete roll exists.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum Earlier {
+pub(super) enum ResumeMode {
     /// Fail if an incomplete roll exists.
-    Refuse,
+    New,
     /// Continue the incomplete roll.
     Resume,
     /// Start over, keeping only the list of servers that are still out of service.
-    Forget,
+    Restart,
 }
 
 impl Journal {
     /// Opens and locks the journal. `plan` builds the plan, and receives the previous plan when a roll is resumed.
     pub(super) fn open(
         (fleet, backend): (&str, &str),
-        mode: Earlier,
+        mode: ResumeMode,
         plan: impl FnOnce(Option<&Plan>) -> Result<Plan, Failure>,
     ) -> Result<Self, Failure> {
         let directory = state_home()?
             .join("rolls")
-            .join(part(fleet))
-            .join(part(backend));
+            .join(encode_path_component(fleet))
+            .join(encode_path_component(backend));
         Self::open_in(directory, backend, mode, plan)
     }
 
     fn open_in(
         directory: PathBuf,
         backend: &str,
-        mode: Earlier,
+        mode: ResumeMode,
         plan: impl FnOnce(Option<&Plan>) -> Result<Plan, Failure>,
     ) -> Result<Self, Failure> {
-        let result = file::make_private_directory(&directory);
-        result.map_err(failed(&directory))?;
-        let lock = File::open(&directory).map_err(failed(&directory))?;
+        let result = file::create_private_dir(&directory);
+        result.map_err(io_failure(&directory))?;
+        let lock = File::open(&directory).map_err(io_failure(&directory))?;
         rustix::fs::flock(&lock, FlockOperation::NonBlockingLockExclusive).map_err(|_| {
             let message = format!("another roll of {backend} is running on this machine");
             Failure::new(Exit::Refused, message)
         })?;
         let previous = read(&directory.join(FILE))?;
         let record = match (previous, mode) {
-            (Some(previous), Earlier::Refuse) => return Err(unfinished(backend, &previous)),
-            (None, Earlier::Resume) => {
+            (Some(previous), ResumeMode::New) => return Err(incomplete_roll_error(backend, &previous)),
+            (None, ResumeMode::Resume) => {
                 let message = format!(
                     "no roll of {backend} to resume: this user has no incomplete roll on this machine"
                 );
                 return Err(Failure::invalid(message));
             }
-            (Some(previous), Earlier::Resume) => Record {
+            (Some(previous), ResumeMode::Resume) => Record {
                 plan: plan(Some(&previous.plan))?,
                 ..previous
             },
-            (previous, Earlier::Refuse | Earlier::Forget) => Record {
+            (previous, ResumeMode::New | ResumeMode::Restart) => Record {
                 version: VERSION,
                 begun: format!("{:.0}", Timestamp::now()),
                 plan: plan(None)?,
@@ -111,22 +111,22 @@ impl Journal {
     }
 
     /// Applies `change` to the record, and writes it to disk before returning.
-    pub(super) fn note(&mut self, change: impl FnOnce(&mut Record)) -> Result<(), Failure> {
+    pub(super) fn update(&mut self, change: impl FnOnce(&mut Record)) -> Result<(), Failure> {
         change(&mut self.record);
         let text = serde_json::to_vec_pretty(&self.record).map_err(anyhow::Error::from)?;
         let path = self.directory.join(FILE);
-        file::write(&path, &text, file::PRIVATE).map_err(failed(&path))
+        file::write(&path, &text, file::PRIVATE).map_err(io_failure(&path))
     }
 
     /// Deletes the journal, because nothing is left to resume.
-    pub(super) fn close(self) -> Result<(), Failure> {
-        file::remove_all(&self.directory).map_err(failed(&self.directory))
+    pub(super) fn remove(self) -> Result<(), Failure> {
+        file::remove_all(&self.directory).map_err(io_failure(&self.directory))
     }
 }
 
 const FILE: &str = "roll.json";
 
-fn unfinished(backend: &str, previous: &Record) -> Failure {
+fn incomplete_roll_error(backend: &str, previous: &Record) -> Failure {
     let out = match previous.out.as_slice() {
         [] => String::new(),
         out => format!("; it left {} out of service", out.join(", ")),
@@ -144,7 +144,7 @@ fn read(path: &Path) -> Result<Option<Record>, Failure> {
     let text = match fs::read(path) {
         Ok(text) => text,
         Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(None),
-        Err(error) => return Err(failed(path)(error)),
+        Err(error) => return Err(io_failure(path)(error)),
     };
     let invalid = |problem: String| {
         let path = path.display();
@@ -159,7 +159,7 @@ fn read(path: &Path) -> Result<Option<Record>, Failure> {
     Ok(Some(record))
 }
 
-fn failed(path: &Path) -> impl Fn(io::Error) -> Failure {
+fn io_failure(path: &Path) -> impl Fn(io::Error) -> Failure {
     let path = path.display().to_string();
     move |error| Failure::new(Exit::Failed, format!("{path}: {error}"))
 }
@@ -168,7 +168,7 @@ fn state_home() -> Result<PathBuf, Failure> {
     let env_path = |name| std::env::var_os(name).map(PathBuf::from);
     let is_absolute = |path: &PathBuf| path.is_absolute();
     let state = env_path("XDG_STATE_HOME").filter(is_absolute);
-    let state = state.or_else(|| Some(home()?.join(".local/state")));
+    let state = state.or_else(|| Some(home_dir()?.join(".local/state")));
     let state = state.ok_or_else(|| {
         Failure::invalid(
             "no directory for the roll's journal; set XDG_STATE_HOME or HOME",
@@ -178,7 +178,7 @@ fn state_home() -> Result<PathBuf, Failure> {
 }
 
 /// Percent-encodes `name` for use as a path component.
-fn part(name: &str) -> String {
+fn encode_path_component(name: &str) -> String {
     let is_plain = |c: char| c.is_ascii_alphanumeric() || c == '-' || c == '_';
     let encode = |c: char| match is_plain(c) {
         true => c.to_string(),
@@ -191,7 +191,7 @@ fn part(name: &str) -> String {
 mod tests {
     use super::*;
 
-    fn open(home: &Path, mode: Earlier) -> Result<Journal, Failure> {
+    fn open(home: &Path, mode: ResumeMode) -> Result<Journal, Failure> {
         Journal::open_in(home.join("app"), "app", mode, |previous| {
             Ok(previous.cloned().unwrap_or_default())
         })
@@ -200,31 +200,31 @@ mod tests {
     #[test]
     fn progress_persists_until_journal_is_removed() {
         let home = tempfile::tempdir().unwrap();
-        let message = open(home.path(), Earlier::Resume).unwrap_err().to_string();
+        let message = open(home.path(), ResumeMode::Resume).unwrap_err().to_string();
         assert!(message.contains("no roll of app to resume"), "{message}");
-        let mut journal = open(home.path(), Earlier::Refuse).unwrap();
+        let mut journal = open(home.path(), ResumeMode::New).unwrap();
         journal
-            .note(|record| record.done.push("s1".into()))
+            .update(|record| record.done.push("s1".into()))
             .unwrap();
-        journal.note(|record| record.out.push("s2".into())).unwrap();
-        let message = open(home.path(), Earlier::Resume).unwrap_err().to_string();
+        journal.update(|record| record.out.push("s2".into())).unwrap();
+        let message = open(home.path(), ResumeMode::Resume).unwrap_err().to_string();
         assert!(message.contains("another roll of app"), "{message}");
         drop(journal);
-        let message = open(home.path(), Earlier::Refuse).unwrap_err().to_string();
+        let message = open(home.path(), ResumeMode::New).unwrap_err().to_string();
         assert!(
             message.contains("1 done; it left s2 out of service"),
             "{message}"
         );
-        let restarted = open(home.path(), Earlier::Forget).unwrap();
+        let restarted = open(home.path(), ResumeMode::Restart).unwrap();
         assert!(restarted.record.done.is_empty());
         assert_eq!(restarted.record.out, ["s2"]);
         drop(restarted);
-        let journal = open(home.path(), Earlier::Resume).unwrap();
+        let journal = open(home.path(), ResumeMode::Resume).unwrap();
         assert_eq!(journal.record.done, ["s1"]);
-        journal.close().unwrap();
-        let journal = open(home.path(), Earlier::Refuse).unwrap();
+        journal.remove().unwrap();
+        let journal = open(home.path(), ResumeMode::New).unwrap();
         assert!(journal.record.done.is_empty());
-        journal.close().unwrap();
+        journal.remove().unwrap();
         assert_eq!(fs::read_dir(home.path()).unwrap().count(), 0);
     }
 
@@ -234,14 +234,14 @@ mod tests {
         fs::create_dir(home.path().join("app")).unwrap();
         for text in ["", "{}", "[1"] {
             fs::write(home.path().join("app").join(FILE), text).unwrap();
-            let message = open(home.path(), Earlier::Resume).unwrap_err().to_string();
+            let message = open(home.path(), ResumeMode::Resume).unwrap_err().to_string();
             assert!(message.contains("app/roll.json"), "{message}");
         }
     }
 
     #[test]
     fn names_are_encoded_as_path_components() {
-        assert_eq!(part("app-1_b"), "app-1_b");
-        assert_eq!(part("../x"), "%2e%2e%2fx");
+        assert_eq!(encode_path_component("app-1_b"), "app-1_b");
+        assert_eq!(encode_path_component("../x"), "%2e%2e%2fx");
     }
 }

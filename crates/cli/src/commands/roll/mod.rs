@@ -11,23 +11,23 @@ pub(crate) mod args;
 mod batch;
 mod command;
 mod events;
-mod hands;
+mod fleet_client;
 mod interrupt;
 mod journal;
 mod plan;
-mod sighting;
+mod snapshot;
 
 use hafleet_api::v1::{RollingRestartCheck, ServerState};
 use hafleet_query::{Check, Standing};
 
 use self::args::RollArgs;
-use self::batch::Stopped;
-use self::events::{Event, Events};
-use self::hands::Hands;
+use self::batch::StopReason;
+use self::events::{Event, EventPrinter};
+use self::fleet_client::FleetClient;
 use self::interrupt::Interrupt;
-use self::journal::{Earlier, Journal};
+use self::journal::{ResumeMode, Journal};
 use self::plan::Plan;
-use self::sighting::Sighting;
+use self::snapshot::BackendSnapshot;
 use crate::failure::{Exit, Failure};
 use crate::options::Target;
 use crate::print::Printer;
@@ -35,30 +35,30 @@ use crate::print::Printer;
 /// A roll in progress.
 struct Roll<'a> {
     backend: &'a str,
-    hands: Hands<'a>,
+    fleet: FleetClient<'a>,
     journal: Journal,
-    events: Events,
+    events: EventPrinter,
     interrupt: Interrupt,
 }
 
 /// Runs `backend roll`.
 pub(crate) async fn run(args: &RollArgs, target: &Target, printer: Printer) -> Result<(), Failure> {
     let mode = match (args.resume, args.anew) {
-        (true, _) => Earlier::Resume,
-        (_, true) => Earlier::Forget,
-        (false, false) => Earlier::Refuse,
+        (true, _) => ResumeMode::Resume,
+        (_, true) => ResumeMode::Restart,
+        (false, false) => ResumeMode::New,
     };
-    let mut client = Hands::new(&args.backend, args.allow_missing, target)?;
-    let fleet = client.fleet().await?;
+    let mut client = FleetClient::new(&args.backend, args.allow_missing, target)?;
+    let fleet = client.fleet_name().await?;
     let journal = Journal::open((&fleet, &args.backend), mode, |previous| {
-        Plan::of(args, previous)
+        Plan::from_args(args, previous)
     })?;
-    client.explain(format!("roll: {}", journal.record.plan.command.join(" ")));
+    client.set_comment(format!("roll: {}", journal.record.plan.command.join(" ")));
     let roll = Roll {
         backend: &args.backend,
-        hands: client,
+        fleet: client,
         journal,
-        events: Events::new(printer),
+        events: EventPrinter::new(printer),
         interrupt: Interrupt::listen()?,
     };
     roll.run(args).await
@@ -66,73 +66,73 @@ pub(crate) async fn run(args: &RollArgs, target: &Target, printer: Printer) -> R
 
 impl Roll<'_> {
     async fn run(mut self, args: &RollArgs) -> Result<(), Failure> {
-        let snapshot = self.hands.see().await?;
+        let snapshot = self.fleet.snapshot().await?;
         if snapshot.names().is_empty() {
             // If the backend does not exist, the check fails with an error that lists the existing backends.
-            self.safe(1, &snapshot).await?;
+            self.check_safety(1, &snapshot).await?;
             return Err(Failure::invalid(format!(
                 "backend {} has no servers",
                 self.backend
             )));
         }
-        self.choose(args, &snapshot)?;
-        let skipped = self.taken_by_others(&snapshot).await?;
+        self.select_servers(args, &snapshot)?;
+        let skipped = self.servers_to_skip(&snapshot).await?;
         let out = self.journal.record.out.clone();
-        self.replaced(&out).await?;
-        let remaining = self.todo(&snapshot, &skipped);
-        self.events.tell(&Event::Begun {
+        self.complete_replaced(&out).await?;
+        let remaining = self.remaining_servers(&snapshot, &skipped);
+        self.events.emit(&Event::Begun {
             backend: self.backend,
             todo: &remaining,
             done: &self.journal.record.done,
         })?;
         loop {
-            let snapshot = self.hands.see().await?;
-            let remaining = self.todo(&snapshot, &skipped);
+            let snapshot = self.fleet.snapshot().await?;
+            let remaining = self.remaining_servers(&snapshot, &skipped);
             if remaining.is_empty() {
                 break;
             }
-            let size = self.journal.record.plan.at_a_time(snapshot.active());
+            let size = self.journal.record.plan.batch_size(snapshot.active_count());
             // Servers that receive no traffic go first, in their own batches: rolling them costs no capacity, and may
             // repair them.
             let (idle, serving): (Vec<_>, Vec<_>) =
-                remaining.into_iter().partition(|server| snapshot.is_out(server));
+                remaining.into_iter().partition(|server| snapshot.is_out_of_rotation(server));
             let next = if idle.is_empty() { serving } else { idle };
             let size = usize::try_from(size).unwrap_or(usize::MAX);
             let batch: Vec<_> = next.into_iter().take(size).collect();
-            if let Err(reason) = self.step(&batch, &snapshot).await {
-                let snapshot = self.hands.see().await.unwrap_or(snapshot);
-                let remaining = self.todo(&snapshot, &skipped);
+            if let Err(reason) = self.run_batch_if_safe(&batch, &snapshot).await {
+                let snapshot = self.fleet.snapshot().await.unwrap_or(snapshot);
+                let remaining = self.remaining_servers(&snapshot, &skipped);
                 return self.stop(&reason, &remaining);
             }
         }
-        self.events.tell(&Event::Done {
+        self.events.emit(&Event::Done {
             backend: self.backend,
             done: &self.journal.record.done,
             left_alone: &skipped,
         })?;
-        self.journal.close()
+        self.journal.remove()
     }
 
     /// Runs one batch, unless the roll was interrupted or the safety check fails.
-    async fn step(&mut self, batch: &[String], snapshot: &Sighting) -> Result<(), Stopped> {
-        if self.interrupt.is_asked() {
-            return Err(Stopped::Asked);
+    async fn run_batch_if_safe(&mut self, batch: &[String], snapshot: &BackendSnapshot) -> Result<(), StopReason> {
+        if self.interrupt.is_stop_requested() {
+            return Err(StopReason::Interrupted);
         }
-        let serving = batch.iter().filter(|server| !snapshot.is_out(server)).count();
+        let serving = batch.iter().filter(|server| !snapshot.is_out_of_rotation(server)).count();
         if let Ok(count @ 1..) = u32::try_from(serving) {
-            let summary = self.safe(count, snapshot).await.map_err(Stopped::Refused)?;
-            self.events.tell(&Event::Safe {
+            let summary = self.check_safety(count, snapshot).await.map_err(StopReason::Unsafe)?;
+            self.events.emit(&Event::Safe {
                 servers: batch,
                 summary: &summary,
             })?;
         }
-        self.batch(batch, snapshot).await
+        self.run_batch(batch, snapshot).await
     }
 
     /// Records the servers to roll: those named with `--server`, or otherwise all.
-    fn choose(&mut self, args: &RollArgs, snapshot: &Sighting) -> Result<(), Failure> {
+    fn select_servers(&mut self, args: &RollArgs, snapshot: &BackendSnapshot) -> Result<(), Failure> {
         let record = &mut self.journal.record;
-        let is_missing = |server: &&String| !snapshot.has(server) && !record.done.contains(server);
+        let is_missing = |server: &&String| !snapshot.contains(server) && !record.done.contains(server);
         if let Some(missing) = args.servers.iter().find(is_missing) {
             return Err(Failure::invalid(format!(
                 "backend {} has no server {missing}; its servers are {}",
@@ -151,27 +151,27 @@ impl Roll<'_> {
     }
 
     /// Checks that the backend can spare `at_a_time` more servers, and returns the check's summary.
-    async fn safe(&mut self, at_a_time: u32, snapshot: &Sighting) -> Result<String, Failure> {
-        let min_up = self.journal.record.plan.min_up(snapshot.active())?;
+    async fn check_safety(&mut self, at_a_time: u32, snapshot: &BackendSnapshot) -> Result<String, Failure> {
+        let min_up = self.journal.record.plan.min_up(snapshot.active_count())?;
         let check = Check::RollingRestart(RollingRestartCheck {
             backend: self.backend.to_owned(),
             at_a_time,
             min_up_millionths: min_up.millionths(),
         });
-        let result = self.hands.ask(&check).await?;
+        let result = self.fleet.check(&check).await?;
         if result.standing() == Standing::Ok {
             return Ok(result.summary);
         }
         let message = format!(
             "it is not safe to take {at_a_time} more out of service: {}",
-            result.lines()
+            result.plugin_output()
         );
         Err(Failure::new(Exit::Refused, message))
     }
 
     /// Reports and returns the servers that are out of service for reasons other than this roll.
-    async fn taken_by_others(&self, snapshot: &Sighting) -> Result<Vec<String>, Failure> {
-        let overrides = self.hands.by_hand().await?;
+    async fn servers_to_skip(&self, snapshot: &BackendSnapshot) -> Result<Vec<String>, Failure> {
+        let overrides = self.fleet.server_overrides().await?;
         let mut skipped = Vec::new();
         for server in &self.journal.record.servers {
             if self.journal.record.out.contains(server) || !snapshot.is_taken_out(server) {
@@ -184,7 +184,7 @@ impl Roll<'_> {
                 Some(provenance) => format!("taken out of service by {}: {}", provenance.author, provenance.comment),
                 None => "already draining or in maintenance".to_owned(),
             };
-            self.events.tell(&Event::LeftAlone {
+            self.events.emit(&Event::LeftAlone {
                 server,
                 reason: &reason,
             })?;
@@ -195,23 +195,23 @@ impl Roll<'_> {
 
     /// Returns the servers left to roll. Those that an earlier run left out of service come first, then those that
     /// receive no traffic.
-    fn todo(&self, snapshot: &Sighting, skipped: &[String]) -> Vec<String> {
+    fn remaining_servers(&self, snapshot: &BackendSnapshot, skipped: &[String]) -> Vec<String> {
         let record = &self.journal.record;
         let is_remaining = |server: &&String| {
             let is_pending = record.servers.contains(server) && !record.done.contains(server);
             is_pending && !skipped.contains(server)
         };
         let mut remaining: Vec<_> = snapshot.names().iter().filter(is_remaining).cloned().collect();
-        remaining.sort_by_key(|server| (!record.out.contains(server), !snapshot.is_out(server)));
+        remaining.sort_by_key(|server| (!record.out.contains(server), !snapshot.is_out_of_rotation(server)));
         remaining
     }
 
     /// Returns the error for a roll that stopped early, with its progress and how to resume it.
-    fn stop(self, reason: &Stopped, remaining: &[String]) -> Result<(), Failure> {
+    fn stop(self, reason: &StopReason, remaining: &[String]) -> Result<(), Failure> {
         let (out, done) = (&self.journal.record.out, &self.journal.record.done);
         if out.is_empty() && done.is_empty() {
             let message = format!("{reason}\nno server was changed");
-            self.journal.close()?;
+            self.journal.remove()?;
             return Err(Failure::new(reason.exit(), message));
         }
         let untouched: Vec<_> = remaining.iter().filter(|server| !out.contains(server)).collect();
@@ -238,7 +238,7 @@ impl Roll<'_> {
         Err(Failure::new(reason.exit(), lines.join("\n")))
     }
 
-    async fn set(&mut self, server: &str, state: ServerState) -> Result<(), Failure> {
-        self.hands.set(server, state).await
+    async fn set_state(&mut self, server: &str, state: ServerState) -> Result<(), Failure> {
+        self.fleet.set_state(server, state).await
     }
 }

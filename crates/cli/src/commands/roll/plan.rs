@@ -4,7 +4,7 @@ use std::fmt;
 use std::str::FromStr;
 use std::time::Duration;
 
-use hafleet_query::Share;
+use hafleet_query::Percentage;
 use serde::{Deserialize, Serialize};
 
 use super::args::RollArgs;
@@ -13,7 +13,7 @@ use crate::failure::Failure;
 /// The batch size: the number of servers that are out of service concurrently.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(untagged)]
-pub(crate) enum AtATime {
+pub(crate) enum BatchSize {
     /// A fixed number of servers.
     Count(u32),
     /// A percentage of the active servers, rounded down to no less than one server.
@@ -22,8 +22,8 @@ pub(crate) enum AtATime {
     },
 }
 
-impl AtATime {
-    fn of(self, active: u32) -> u32 {
+impl BatchSize {
+    fn resolve(self, active: u32) -> u32 {
         let count = match self {
             Self::Count(count) => count,
             Self::Share { millionths } => {
@@ -35,7 +35,7 @@ impl AtATime {
     }
 }
 
-impl FromStr for AtATime {
+impl FromStr for BatchSize {
     type Err = String;
 
     fn from_str(text: &str) -> Result<Self, String> {
@@ -43,7 +43,7 @@ impl FromStr for AtATime {
             format!("invalid number of servers {text:?}: expected a number such as 2, or a percentage such as 25%")
         };
         if text.ends_with('%') {
-            let share: Share = text.parse().map_err(|_| invalid())?;
+            let share: Percentage = text.parse().map_err(|_| invalid())?;
             let millionths = Some(share.millionths()).filter(|share| *share > 0);
             return Ok(Self::Share {
                 millionths: millionths.ok_or_else(invalid)?,
@@ -54,7 +54,7 @@ impl FromStr for AtATime {
     }
 }
 
-impl fmt::Display for AtATime {
+impl fmt::Display for BatchSize {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Self::Count(count) => count.fmt(f),
@@ -66,7 +66,7 @@ impl fmt::Display for AtATime {
 /// The settings of a roll, as stored in its journal. Fields that are `None` default according to the number of servers.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct Plan {
-    at_a_time: Option<AtATime>,
+    at_a_time: Option<BatchSize>,
     /// The fraction of active servers that must stay up, in millionths.
     min_up_millionths: Option<u32>,
     /// The time that sessions have to close.
@@ -96,9 +96,9 @@ impl Default for Plan {
 
 impl Plan {
     /// Builds a plan from `args`. Omitted options come from the `previous` plan, or otherwise from the defaults.
-    pub(super) fn of(args: &RollArgs, previous: Option<&Self>) -> Result<Self, Failure> {
+    pub(super) fn from_args(args: &RollArgs, previous: Option<&Self>) -> Result<Self, Failure> {
         let base = previous.cloned().unwrap_or_default();
-        let min_up = args.min_up.map(Share::millionths);
+        let min_up = args.min_up.map(Percentage::millionths);
         let plan = Self {
             at_a_time: args.at_a_time.or(base.at_a_time),
             min_up_millionths: min_up.or(base.min_up_millionths),
@@ -121,20 +121,20 @@ impl Plan {
     }
 
     /// Returns the batch size for `active` servers. The default is a fifth of them, between one and two.
-    pub(super) fn at_a_time(&self, active: u32) -> u32 {
-        let default = AtATime::Count((active / 5).min(2));
-        self.at_a_time.unwrap_or(default).of(active)
+    pub(super) fn batch_size(&self, active: u32) -> u32 {
+        let default = BatchSize::Count((active / 5).min(2));
+        self.at_a_time.unwrap_or(default).resolve(active)
     }
 
     /// Returns the fraction of `active` servers that must stay up. The default is 80%, or all but one for two to four
     /// servers, where 80% would require all of them.
-    pub(super) fn min_up(&self, active: u32) -> Result<Share, Failure> {
+    pub(super) fn min_up(&self, active: u32) -> Result<Percentage, Failure> {
         let default = match active {
             2..5 => (active - 1) * 100 / active * 10_000,
             _ => 800_000,
         };
         let share = self.min_up_millionths.unwrap_or(default);
-        Share::from_millionths(share).map_err(Failure::invalid)
+        Percentage::from_millionths(share).map_err(Failure::invalid)
     }
 }
 
@@ -156,7 +156,7 @@ mod tests {
         ] {
             let needed = plan.min_up(active).unwrap().of(active);
             assert_eq!(
-                (plan.at_a_time(active), needed),
+                (plan.batch_size(active), needed),
                 (at_a_time, min_up),
                 "with {active} active servers"
             );
@@ -172,14 +172,14 @@ mod tests {
             ("100%", 7, 7),
             ("12.5%", 16, 2),
         ] {
-            let at_a_time: AtATime = text.parse().unwrap();
-            assert_eq!(at_a_time.of(active), expected, "{text} of {active}");
+            let at_a_time: BatchSize = text.parse().unwrap();
+            assert_eq!(at_a_time.resolve(active), expected, "{text} of {active}");
             assert_eq!(at_a_time.to_string(), text);
             let json = serde_json::to_string(&at_a_time).unwrap();
-            assert_eq!(serde_json::from_str::<AtATime>(&json).unwrap(), at_a_time);
+            assert_eq!(serde_json::from_str::<BatchSize>(&json).unwrap(), at_a_time);
         }
         for text in ["0", "0%", "-1", "101%", "two", ""] {
-            assert!(text.parse::<AtATime>().is_err(), "{text}");
+            assert!(text.parse::<BatchSize>().is_err(), "{text}");
         }
     }
 
@@ -191,7 +191,7 @@ mod tests {
                 "settle": {time}, "up_timeout": {time}, "command": ["true"]}}"#
         );
         let plan: Plan = serde_json::from_str(&text).unwrap();
-        assert_eq!(plan.at_a_time(100), 3);
+        assert_eq!(plan.batch_size(100), 3);
         assert_eq!(plan.min_up(4).unwrap().of(4), 2);
     }
 }

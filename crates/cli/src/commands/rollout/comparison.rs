@@ -7,7 +7,7 @@ use crate::print::{self, plain};
 /// Summarises the traffic of the canaries `names` in one line.
 pub(super) fn line(names: &str, comparison: &RolloutComparison) -> String {
     if !comparison.suspicion.is_empty() {
-        let alarm = print::within_line(&comparison.suspicion);
+        let alarm = print::sanitize_line(&comparison.suspicion);
         return format!("{alarm}; rolled back temporarily, pending a retry");
     }
     let traffic = comparison.nodes.unwrap_or_default();

@@ -3,24 +3,24 @@
 use std::time::Duration;
 
 use clap::Args;
-use hafleet_api::failure::is_rollout_under_way;
+use hafleet_api::failure::is_rollout_in_progress;
 use hafleet_api::v1::{self, rollout_node::State, traffic_analysis::Verdict};
 use pbjson_types::Timestamp;
 use tokio::time::Instant;
 use tonic::{Code, Status};
 
 use super::{
-    PAUSE, WAIT, comparison, current, current_if_supported, is_last_wave, names, rolled_back,
+    POLL_INTERVAL, DEFAULT_WAIT, comparison, fetch_rollout, fetch_rollout_if_supported, is_last_wave, canary_names, rollback_error,
 };
-use crate::client::{Client, answer};
-use crate::commands::{explain, following, verdict};
+use crate::client::{Client, into_message};
+use crate::commands::{trace, write_watcher, verdict};
 use crate::failure::{Exit, Failure};
 use crate::options::WriteArgs;
 use crate::print::{self, Printer};
 use crate::progress::Progress;
 
 /// The time that the leader has to record that another spec has replaced a rollout.
-const RECORD_WAIT: Duration = Duration::from_secs(15);
+const OUTCOME_TIMEOUT: Duration = Duration::from_secs(15);
 
 /// Options of `apply` for fleets with `rollout`.
 #[derive(Debug, Args)]
@@ -52,7 +52,7 @@ impl WavesArgs {
 
 /// Sends `request`, and queues for up to `wait` behind other rollouts. After queuing, it must not undo a revision later
 /// than `base_revision`.
-pub(crate) async fn apply_in_turn(
+pub(crate) async fn apply_queued(
     client: &mut Client,
     mut request: v1::ApplySpecRequest,
     base_revision: Option<&str>,
@@ -63,7 +63,7 @@ pub(crate) async fn apply_in_turn(
     loop {
         let attempt = client.request(request.clone());
         let rejection = match client.admin.apply_spec(attempt).await {
-            Err(status) if is_rollout_under_way(&status) && wait.is_some() => status,
+            Err(status) if is_rollout_in_progress(&status) && wait.is_some() => status,
             // Another queued change got in first.
             Err(status)
                 if status.code() == Code::Aborted && may_retry && Instant::now() < deadline =>
@@ -73,7 +73,7 @@ pub(crate) async fn apply_in_turn(
             result => return result.map(tonic::Response::into_inner),
         };
         let reason = rejection.message().split(". ").next().unwrap_or_default();
-        let _progress = Progress::begin(format!("{reason}; waiting for it to end"));
+        let _progress = Progress::start(format!("{reason}; waiting for it to end"));
         base_revision.unwrap_or_default()
             .clone_into(&mut request.seen_revision);
         may_retry = request.expected_revision.is_empty();
@@ -82,8 +82,8 @@ pub(crate) async fn apply_in_turn(
             if Instant::now() >= deadline {
                 return Err(rejection);
             }
-            tokio::time::sleep(PAUSE).await;
-            let response = current(client).await;
+            tokio::time::sleep(POLL_INTERVAL).await;
+            let response = fetch_rollout(client).await;
             if response.is_ok_and(|current| current.rollout.is_none_or(|current| current.waves.is_empty())) {
                 break;
             }
@@ -100,12 +100,12 @@ pub(crate) async fn finish(
     printer: Printer,
 ) -> Result<(), Failure> {
     let rollout = response.rollout.clone().unwrap_or_default();
-    printer.answer(response, |_| {
+    printer.print(response, |_| {
         format!("rolling out in waves: {}", rollout.waves.join(", then "))
     })?;
     follow(client, &rollout, write).await?;
     if write.explain && write.wait.is_some() {
-        explain::show(client, "", printer).await?;
+        trace::show(client, "", printer).await?;
     }
     Ok(())
 }
@@ -115,19 +115,19 @@ async fn follow(
     started: &v1::Rollout,
     write: &WriteArgs,
 ) -> Result<(), Failure> {
-    let mut progress = Progress::begin(format!("waiting for {} to apply the new spec", names(started)));
-    let deadline = Instant::now() + write.wait.unwrap_or(WAIT);
+    let mut progress = Progress::start(format!("waiting for {} to apply the new spec", canary_names(started)));
+    let deadline = Instant::now() + write.wait.unwrap_or(DEFAULT_WAIT);
     let since = started.provenance.as_ref().and_then(|provenance| provenance.since);
     let mut line = "the rollout has started".to_owned();
     let mut last = None;
     while Instant::now() < deadline {
         // An error may mean that a leader is being elected.
-        if let Ok(response) = current(client).await {
+        if let Ok(response) = fetch_rollout(client).await {
             let Some(rollout) =
                 (response.rollout.as_ref()).filter(|rollout| rollout.digest == started.digest)
             else {
                 drop(progress);
-                let analysis = outcome(client, &started.digest, since).await;
+                let analysis = wait_for_outcome(client, &started.digest, since).await;
                 if analysis
                     .as_ref()
                     .is_err_and(|failure| failure.exit == Exit::Failed)
@@ -135,14 +135,14 @@ async fn follow(
                     super::await_recovery(client, started).await;
                 }
                 let analysis = analysis?;
-                following::everywhere(client, deadline.saturating_duration_since(Instant::now()))
+                write_watcher::wait_for_latest_revision(client, deadline.saturating_duration_since(Instant::now()))
                     .await?;
                 return verdict::report(&analysis, write);
             };
             let is_running = (rollout.nodes.iter()).any(|node| node.state() == State::Running);
             if write.wait.is_none() && is_running {
-                let names = names(rollout);
-                progress.end(&format!(
+                let names = canary_names(rollout);
+                progress.finish(&format!(
                     "the new spec is running on {names}; follow the rollout with `hafleet rollout`"
                 ));
                 return Ok(());
@@ -163,14 +163,14 @@ async fn follow(
                 [is_suspended, rollout.waits.is_empty()],
             ));
             if last.is_some_and(|(wave, ..)| wave != rollout.wave) {
-                progress.end(&line);
-                progress = Progress::begin(new_line.clone());
-            } else if write.wait.is_some() && (print::is_watched() || last != state) {
-                progress.say(new_line.clone());
+                progress.finish(&line);
+                progress = Progress::start(new_line.clone());
+            } else if write.wait.is_some() && (print::stderr_is_terminal() || last != state) {
+                progress.set_message(new_line.clone());
             }
             (last, line) = (state, new_line);
         }
-        tokio::time::sleep(PAUSE).await;
+        tokio::time::sleep(POLL_INTERVAL).await;
     }
     let advice = match last.is_some_and(|(_, is_paused, _)| is_paused) {
         true => "continue with `hafleet rollout resume`, or roll back with `hafleet rollout abort`",
@@ -189,39 +189,39 @@ async fn follow(
 ///
 /// # Errors
 /// Fails unless there is evidence that the rollout's spec was promoted.
-async fn outcome(
+async fn wait_for_outcome(
     client: &mut Client,
     digest: &str,
     since: Option<Timestamp>,
 ) -> Result<v1::TrafficAnalysis, Failure> {
-    let deadline = Instant::now() + RECORD_WAIT;
+    let deadline = Instant::now() + OUTCOME_TIMEOUT;
     while Instant::now() < deadline {
         // The leader records the end before it stops showing the rollout, unless another spec has replaced it.
         let request = client.request(v1::GetSpecRequest::default());
-        let latest = answer(client.admin.get_spec(request).await).ok();
+        let latest = into_message(client.admin.get_spec(request).await).ok();
         let is_latest = latest
             .and_then(|spec| spec.revision)
             .is_some_and(|info| info.digest == digest);
-        if let Ok(response) = current(client).await {
-            if let Some(result) = recorded(&response, digest, since) {
+        if let Ok(response) = fetch_rollout(client).await {
+            if let Some(result) = recorded_outcome(&response, digest, since) {
                 return result;
             }
             if is_latest && response.rollout.is_none_or(|rollout| rollout.digest != digest) {
                 return Ok(verdict::inconclusive("the leader recorded no verdict"));
             }
         }
-        tokio::time::sleep(PAUSE).await;
+        tokio::time::sleep(POLL_INTERVAL).await;
     }
     let message = "the rollout has ended with an unknown outcome; see `hafleet spec history`";
     Err(Failure::new(Exit::Unreachable, message))
 }
 
-fn recorded(
+fn recorded_outcome(
     response: &v1::GetRolloutResponse,
     digest: &str,
     since: Option<Timestamp>,
 ) -> Option<Result<v1::TrafficAnalysis, Failure>> {
-    if let Some(failure) = rolled_back(response, digest, since) {
+    if let Some(failure) = rollback_error(response, digest, since) {
         return Some(Err(failure));
     }
     let promotion = response.promotion.as_ref();
@@ -242,12 +242,12 @@ pub(crate) async fn wait_for_guard(
 ) -> Result<Option<v1::TrafficAnalysis>, Failure> {
     let (digest, since) = (revision.digest.as_str(), revision.written_at);
     let is_guard = |rollout: &v1::Rollout| rollout.digest == digest && is_last_wave(rollout);
-    let retry_deadline = deadline.min(Instant::now() + RECORD_WAIT);
+    let retry_deadline = deadline.min(Instant::now() + OUTCOME_TIMEOUT);
     let response = loop {
-        match current_if_supported(client).await {
+        match fetch_rollout_if_supported(client).await {
             Ok(response) => break response,
             // A leader election may be in progress.
-            Err(_) if Instant::now() + PAUSE < retry_deadline => tokio::time::sleep(PAUSE).await,
+            Err(_) if Instant::now() + POLL_INTERVAL < retry_deadline => tokio::time::sleep(POLL_INTERVAL).await,
             Err(failure) => {
                 print::note(&format!(
                     "could not check whether the change was rolled back: {failure} (warning)"
@@ -257,16 +257,16 @@ pub(crate) async fn wait_for_guard(
         }
     };
     if !response.rollout.as_ref().is_some_and(is_guard) {
-        return recorded(&response, digest, since).transpose();
+        return recorded_outcome(&response, digest, since).transpose();
     }
-    let _progress = (Instant::now() < deadline).then(|| Progress::begin("analysing traffic"));
-    while Instant::now() + PAUSE < deadline {
-        tokio::time::sleep(PAUSE).await;
-        if current(client)
+    let _progress = (Instant::now() < deadline).then(|| Progress::start("analysing traffic"));
+    while Instant::now() + POLL_INTERVAL < deadline {
+        tokio::time::sleep(POLL_INTERVAL).await;
+        if fetch_rollout(client)
             .await
             .is_ok_and(|response| !response.rollout.as_ref().is_some_and(is_guard))
         {
-            return outcome(client, digest, since).await.map(Some);
+            return wait_for_outcome(client, digest, since).await.map(Some);
         }
     }
     let reason = "--wait expired; the fleet continues the analysis, and rolls back if it fails";
@@ -279,22 +279,22 @@ pub(super) fn summary(rollout: &v1::Rollout, traffic: Option<&v1::RolloutCompari
     if is_last_wave(rollout) {
         return format!("{wave}: all load balancers run the new spec; analysing their traffic");
     }
-    let names = names(rollout);
+    let names = canary_names(rollout);
     let traffic_line = traffic.map(|traffic| comparison::line(&names, traffic));
     let wait_reason = match (rollout.waits.as_str(), rollout.paused) {
         ("", _) => String::new(),
-        (reason, true) => format!("; paused: {}", print::within_line(reason)),
-        (reason, false) => format!("; waiting: {}", print::within_line(reason)),
+        (reason, true) => format!("; paused: {}", print::sanitize_line(reason)),
+        (reason, false) => format!("; waiting: {}", print::sanitize_line(reason)),
     };
     format!("{wave}: {}{wait_reason}", traffic_line.unwrap_or(names))
 }
 
 /// Suggests staged rollouts to interactive users of a new fleet that has at least three nodes and no `rollout`.
-pub(crate) fn recommend(has_waves: bool, response: &v1::WriteSpecResponse) {
+pub(crate) fn suggest_rollouts(has_waves: bool, response: &v1::WriteSpecResponse) {
     let revision = response.revision.clone().unwrap_or_default().revision;
     let sequence = revision.rsplit_once('.').map(|(_, sequence)| sequence);
     let is_new_fleet = sequence.is_some_and(|sequence| matches!(sequence, "2" | "3"));
-    if !has_waves && response.known_nodes >= 3 && is_new_fleet && print::is_watched() {
+    if !has_waves && response.known_nodes >= 3 && is_new_fleet && print::stderr_is_terminal() {
         print::note(
             "add `rollout: {}` to the spec to test each change on one load balancer first, with automatic rollback",
         );

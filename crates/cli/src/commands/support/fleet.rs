@@ -1,38 +1,38 @@
 //! Collects diagnostics from the whole fleet through one agent.
 
-use hafleet_api::query::Terms;
+use hafleet_api::query::QueryOptions;
 use hafleet_api::v1::{self, node_status::Liveness};
 use hafleet_query::{Expression, Overview};
 use serde_json::Value;
 
-use super::Contents;
-use super::secrets::Secrets;
-use crate::client::{Client, answer};
-use crate::commands::questions::args::CheckCommand;
-use crate::commands::questions::fleet::Asker;
-use crate::commands::questions::question;
+use super::Bundle;
+use super::redact::Redactor;
+use crate::client::{Client, into_message};
+use crate::commands::queries::args::CheckCommand;
+use crate::commands::queries::querier::Querier;
+use crate::commands::queries::build_check;
 use crate::failure::Failure;
 
-const RECORDS: u32 = 500;
+const MAX_AUDIT_RECORDS: u32 = 500;
 /// The maximum number of revisions that are listed and scanned for secrets.
-const REVISIONS: u32 = 20;
+const MAX_REVISIONS: u32 = 20;
 /// The maximum number of revisions whose traces are included.
-const TRACES: usize = 5;
+const MAX_TRACES: usize = 5;
 
 /// The expression that returns `show info` for each load balancer.
-const INFO: &str = r#"lbs.map(lb, {"node": lb.id, "info": lb.info})"#;
+const INFO_QUERY: &str = r#"lbs.map(lb, {"node": lb.id, "info": lb.info})"#;
 
 /// Adds the fleet's diagnostics to `bundle`, and returns the fleet's name.
 ///
 /// # Errors
 /// Fails if the status cannot be fetched. Failures of later requests are recorded in the bundle.
-pub(super) async fn ask(
+pub(super) async fn collect(
     client: &mut Client,
-    redactor: &mut Secrets,
-    bundle: &mut Contents,
+    redactor: &mut Redactor,
+    bundle: &mut Bundle,
 ) -> Result<String, Failure> {
     let request = client.request(v1::GetStatusRequest {});
-    let status = answer(client.admin.get_status(request).await)?;
+    let status = into_message(client.admin.get_status(request).await)?;
     bundle.add(
         "status.json",
         "the fleet's status, as seen by the connected agent",
@@ -42,15 +42,15 @@ pub(super) async fn ask(
     let mut nodes = Vec::new();
     for node in &status.nodes {
         if node.liveness() != Liveness::Live {
-            bundle.lack(&node.id, &node.liveness_reason);
+            bundle.add_missing(&node.id, &node.liveness_reason);
             continue;
         }
         let request = client.request(v1::GetNodeRequest {
             node_id: node.id.clone(),
         });
-        match answer(client.admin.get_node(request).await) {
+        match into_message(client.admin.get_node(request).await) {
             Ok(detail) => nodes.push(detail),
-            Err(failure) => bundle.lack(&node.id, failure),
+            Err(failure) => bundle.add_missing(&node.id, failure),
         }
     }
     bundle.add(
@@ -60,21 +60,21 @@ pub(super) async fn ask(
     );
 
     let request = client.request(v1::ListAuditRequest {
-        limit: RECORDS,
+        limit: MAX_AUDIT_RECORDS,
         this_node_only: false,
     });
-    let audit = answer(client.admin.list_audit(request).await);
+    let audit = into_message(client.admin.list_audit(request).await);
     bundle.add("audit.json", "recent changes and denied requests", audit);
 
-    changes(client, redactor, bundle).await;
-    haproxies(client, bundle).await;
+    collect_revisions(client, redactor, bundle).await;
+    collect_statistics(client, bundle).await;
     Ok(status.fleet)
 }
 
 /// Adds the current spec, the recent revisions and their traces.
-async fn changes(client: &mut Client, redactor: &mut Secrets, bundle: &mut Contents) {
-    let request = client.request(v1::ListSpecHistoryRequest { limit: REVISIONS });
-    let history = answer(client.admin.list_spec_history(request).await);
+async fn collect_revisions(client: &mut Client, redactor: &mut Redactor, bundle: &mut Bundle) {
+    let request = client.request(v1::ListSpecHistoryRequest { limit: MAX_REVISIONS });
+    let history = into_message(client.admin.list_spec_history(request).await);
     let revisions: Vec<_> = history
         .iter()
         .flat_map(|history| &history.revisions)
@@ -86,19 +86,19 @@ async fn changes(client: &mut Client, redactor: &mut Secrets, bundle: &mut Conte
         let request = client.request(v1::GetSpecRequest {
             revision: revision.clone(),
         });
-        let spec = answer(client.admin.get_spec(request).await);
+        let spec = into_message(client.admin.get_spec(request).await);
         // Earlier revisions are scanned too, because the log may quote their secrets.
         let spec = spec.map_err(|failure| failure.to_string());
-        let spec = spec.and_then(|response| redactor.spec(&response.spec));
+        let spec = spec.and_then(|response| redactor.redact_spec(&response.spec));
         if index == 0 {
             bundle.add("spec.yaml", "the current spec", spec);
         }
-        if index < TRACES {
+        if index < MAX_TRACES {
             let request = client.request(v1::GetTraceRequest {
                 revision,
                 this_node_only: false,
             });
-            traces.extend(answer(client.admin.get_trace(request).await));
+            traces.extend(into_message(client.admin.get_trace(request).await));
         }
     }
     bundle.add(
@@ -109,23 +109,23 @@ async fn changes(client: &mut Client, redactor: &mut Secrets, bundle: &mut Conte
 }
 
 /// Adds HAProxy's statistics and the results of `hafleet check`.
-async fn haproxies(client: &Client, bundle: &mut Contents) {
-    let options = Terms {
+async fn collect_statistics(client: &Client, bundle: &mut Bundle) {
+    let options = QueryOptions {
         // Tolerate unresponsive load balancers. The results list them.
         allow_missing: u32::MAX,
-        ..Terms::default()
+        ..QueryOptions::default()
     };
-    let mut querier = Asker::by(client.clone(), options);
+    let mut querier = Querier::from_client(client.clone(), options);
     for (name, description, expression) in [
         (
             "info.json",
             "`show info` from each HAProxy",
-            Expression::compile(INFO),
+            Expression::compile(INFO_QUERY),
         ),
         (
             "haproxies.json",
             "backend and server states on each HAProxy",
-            Overview::question(),
+            Overview::query(),
         ),
     ] {
         let evaluation = match expression.map_err(Failure::invalid) {
@@ -136,7 +136,7 @@ async fn haproxies(client: &Client, bundle: &mut Contents) {
         let value = match name {
             "info.json" => evaluation.and_then(|evaluation| evaluation.outcome),
             _ => evaluation
-                .and_then(Overview::of)
+                .and_then(Overview::from_evaluation)
                 .map(|overview| serde_json::json!(overview)),
         };
         bundle.add(name, description, value);
@@ -151,10 +151,10 @@ async fn haproxies(client: &Client, bundle: &mut Contents) {
         },
     ];
     let mut lines = Vec::new();
-    for check in checks.map(question) {
+    for check in checks.map(build_check) {
         match querier.check(&check).await {
-            Ok(result) => lines.push(result.lines()),
-            Err(failure) => bundle.lack(&format!("check {}", check.name()), failure),
+            Ok(result) => lines.push(result.plugin_output()),
+            Err(failure) => bundle.add_missing(&format!("check {}", check.name()), failure),
         }
     }
     bundle.add(

@@ -3,8 +3,8 @@
 //! [`fleet`] queries the agents, [`local`] inspects this machine, and [`redact`] removes secrets.
 
 mod fleet;
-mod machine;
-mod secrets;
+mod local;
+mod redact;
 
 use std::fmt::Display;
 use std::path::PathBuf;
@@ -19,7 +19,7 @@ use jiff::Timestamp;
 use serde::Serialize;
 use serde_json::Value;
 
-use self::secrets::{Scrubber, Secrets};
+use self::redact::{Scrubber, Redactor};
 use crate::args::SupportArgs;
 use crate::failure::Failure;
 use crate::identity;
@@ -27,15 +27,15 @@ use crate::options::Target;
 use crate::print::{self, Printer, plain};
 use crate::progress::Progress;
 
-const ADVICE: &str = "Passwords, keys, tokens and header values were redacted. Names, addresses and comments were \
+const REDACTION_NOTICE: &str = "Passwords, keys, tokens and header values were redacted. Names, addresses and comments were \
      not: review the bundle before you share it.";
 
 /// The files that are already redacted. All other files may quote secrets, and are scrubbed.
-const CLEAN: [&str; 3] = ["spec.yaml", "agent.toml", "haproxy.cfg"];
+const REDACTED_FILES: [&str; 3] = ["spec.yaml", "agent.toml", "haproxy.cfg"];
 
 /// The collected files, and the items that could not be collected.
 #[derive(Debug, Default, Serialize)]
-struct Contents {
+struct Bundle {
     entries: Vec<Entry>,
     missing: Vec<Missing>,
 }
@@ -55,7 +55,7 @@ struct Missing {
     reason: String,
 }
 
-impl Contents {
+impl Bundle {
     /// Adds the file `name`, or records why it could not be collected.
     fn add(
         &mut self,
@@ -68,11 +68,11 @@ impl Contents {
             body.and_then(|body| serde_json::to_value(body).map_err(|error| error.to_string()));
         match body {
             Ok(body) => self.entries.push(Entry { name, what: description, body }),
-            Err(reason) => self.lack(name, reason),
+            Err(reason) => self.add_missing(name, reason),
         }
     }
 
-    fn lack(&mut self, item: &str, reason: impl Display) {
+    fn add_missing(&mut self, item: &str, reason: impl Display) {
         self.missing.push(Missing {
             what: item.to_owned(),
             reason: reason.to_string(),
@@ -98,10 +98,10 @@ pub(crate) async fn run(
     if let Some(config) = config.as_ref().filter(|_| target.endpoint.is_empty()) {
         target.endpoint.push(config.address().to_string());
     }
-    let (mut bundle, mut redactor) = (Contents::default(), Secrets::default());
-    let progress = Progress::begin("collecting diagnostics");
-    let fleet = match identity::administrator(&target).await {
-        Ok(mut client) => fleet::ask(&mut client, &mut redactor, &mut bundle).await,
+    let (mut bundle, mut redactor) = (Bundle::default(), Redactor::default());
+    let progress = Progress::start("collecting diagnostics");
+    let fleet = match identity::connect_as_admin(&target).await {
+        Ok(mut client) => fleet::collect(&mut client, &mut redactor, &mut bundle).await,
         Err(failure) => Err(failure),
     };
     let name = match (fleet, &config) {
@@ -109,26 +109,26 @@ pub(crate) async fn run(
         // The fleet is unreachable and this machine is not a node, so there is nothing to collect.
         (Err(failure), None) if !args.config.exists() => return Err(failure),
         (Err(failure), config) => {
-            bundle.lack("the fleet", failure);
+            bundle.add_missing("the fleet", failure);
             if let Some(config) = config {
-                machine::look_closer(config, &mut bundle).await;
+                local::collect_without_agent(config, &mut bundle).await;
             }
             config.as_ref().map(|config| config.fleet.clone())
         }
     };
-    machine::look(&args.config, config.as_ref(), &mut redactor, &mut bundle).await;
+    local::collect(&args.config, config.as_ref(), &mut redactor, &mut bundle).await;
     drop(progress);
 
     let scrubber = redactor.scrubber().map_err(Failure::invalid)?;
     for missing in &mut bundle.missing {
-        missing.reason = scrubber.text(&missing.reason);
+        missing.reason = scrubber.scrub_text(&missing.reason);
     }
     let now = Timestamp::now();
     let name = name.map_or_else(String::new, |name| format!("-{name}"));
     let name = format!("hafleet-support{name}-{}", now.strftime("%Y%m%dT%H%M%SZ"));
     let path = args.out.clone();
     let path = path.unwrap_or_else(|| PathBuf::from(format!("{name}.tar.gz")));
-    let archive = packed(&bundle, &scrubber, &name, now).context("cannot create the archive")?;
+    let archive = build_archive(&bundle, &scrubber, &name, now).context("cannot create the archive")?;
     let result = file::write_new(&path, &archive, file::PRIVATE);
     result.with_context(|| path.display().to_string())?;
 
@@ -137,15 +137,15 @@ pub(crate) async fn run(
     }
     let mut output = serde_json::to_value(&bundle).map_err(anyhow::Error::from)?;
     output["file"] = path.display().to_string().into();
-    printer.answer(&output, |_| {
+    printer.print(&output, |_| {
         let (file, table) = (path.display(), bundle.table());
-        format!("wrote {file}\n\n{table}\n\n{}", print::wrapped(ADVICE, 0))
+        format!("wrote {file}\n\n{table}\n\n{}", print::wrap(REDACTION_NOTICE, 0))
     })
 }
 
 /// Builds a gzipped tar archive with all files in the directory `name`.
-fn packed(
-    bundle: &Contents,
+fn build_archive(
+    bundle: &Bundle,
     scrubber: &Scrubber,
     name: &str,
     now: Timestamp,
@@ -163,11 +163,11 @@ fn packed(
     let rows = bundle.entries.iter();
     let rows = rows.map(|entry| format!("{:<16}{}\n", entry.name, entry.what));
     let (rows, missing) = (rows.collect::<String>(), missing.collect::<String>());
-    add("README.txt", &format!("{rows}\n{missing}\n{ADVICE}\n"))?;
+    add("README.txt", &format!("{rows}\n{missing}\n{REDACTION_NOTICE}\n"))?;
     for entry in &bundle.entries {
         let mut body = entry.body.clone();
-        if !CLEAN.contains(&entry.name) {
-            scrubber.value(&mut body);
+        if !REDACTED_FILES.contains(&entry.name) {
+            scrubber.scrub_value(&mut body);
         }
         let text = match body {
             Value::String(text) => text,

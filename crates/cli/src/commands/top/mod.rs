@@ -12,7 +12,7 @@ mod table;
 use std::io::IsTerminal as _;
 use std::time::Duration;
 
-use hafleet_api::query::Terms;
+use hafleet_api::query::QueryOptions;
 use hafleet_api::v1::{self, ServerState};
 use hafleet_query::{Expression, Overview};
 use ratatui::DefaultTerminal;
@@ -25,8 +25,8 @@ use self::args::TopArgs;
 use self::model::{Action, Effect, Model};
 use self::snapshot::Snapshot;
 use self::table::Subject;
-use super::questions::fleet::Asker;
-use crate::client::{Client, answer};
+use super::queries::querier::Querier;
+use crate::client::{Client, into_message};
 use crate::failure::{Exit, Failure};
 use crate::options::{Format, Target};
 use crate::print::{self, Printer};
@@ -34,83 +34,83 @@ use crate::print::{self, Printer};
 /// The time after which a node is shown as not responding.
 const NODE_TIMEOUT: Duration = Duration::from_secs(3);
 /// The time after which a refresh is abandoned, so that the next one can try another endpoint.
-const LOOK: Duration = Duration::from_secs(6);
-const KEYS: Duration = Duration::from_millis(100);
+const REFRESH_TIMEOUT: Duration = Duration::from_secs(6);
+const KEYBOARD_POLL_INTERVAL: Duration = Duration::from_millis(100);
 
 /// Runs `top`.
 pub(crate) async fn run(args: &TopArgs, target: &Target, printer: Printer) -> Result<(), Failure> {
-    let poller = Looks::new(target)?;
+    let poller = Poller::new(target)?;
     if printer.format() != Format::Table {
-        return print_looks(args, poller, printer).await;
+        return print_snapshots(args, poller, printer).await;
     }
-    if !print::is_shown() || !std::io::stdin().is_terminal() {
+    if !print::stdout_is_terminal() || !std::io::stdin().is_terminal() {
         return Err(Failure::invalid(
             "top needs a terminal; use `--output json` to print one line per refresh",
         ));
     }
-    if print::is_dumb() {
+    if print::is_dumb_terminal() {
         return Err(Failure::invalid(
             "top needs a terminal with cursor control, but TERM=dumb; set TERM to your terminal \
              type, such as xterm-256color, or use `--output json` to print one line per refresh",
         ));
     }
     let terminal = ratatui::try_init().map_err(anyhow::Error::from)?;
-    let result = show(args, poller, target, terminal).await;
+    let result = run_ui(args, poller, target, terminal).await;
     ratatui::restore();
     result
 }
 
 /// Fetches snapshots of the fleet, and reuses the connection until it fails.
-struct Looks<'a> {
+struct Poller<'a> {
     target: &'a Target,
-    question: Expression,
-    asker: Option<Asker>,
+    query: Expression,
+    querier: Option<Querier>,
 }
 
-impl<'a> Looks<'a> {
+impl<'a> Poller<'a> {
     fn new(target: &'a Target) -> Result<Self, Failure> {
         Ok(Self {
             target,
-            question: Overview::question_over_reloads().map_err(Failure::invalid)?,
-            asker: None,
+            query: Overview::query_across_reloads().map_err(Failure::invalid)?,
+            querier: None,
         })
     }
 
-    async fn look(&mut self) -> Result<Snapshot, String> {
-        let result = tokio::time::timeout(LOOK, self.look_once()).await;
-        result.unwrap_or_else(|_| Err(format!("no response within {LOOK:?}")))
+    async fn refresh(&mut self) -> Result<Snapshot, String> {
+        let result = tokio::time::timeout(REFRESH_TIMEOUT, self.fetch_snapshot()).await;
+        result.unwrap_or_else(|_| Err(format!("no response within {REFRESH_TIMEOUT:?}")))
     }
 
-    async fn look_once(&mut self) -> Result<Snapshot, String> {
-        let options = Terms {
+    async fn fetch_snapshot(&mut self) -> Result<Snapshot, String> {
+        let options = QueryOptions {
             // Tolerate unresponsive nodes. The UI lists them.
             allow_missing: u32::MAX,
             node_timeout: NODE_TIMEOUT,
-            ..Terms::default()
+            ..QueryOptions::default()
         };
-        let mut querier = match self.asker.take() {
+        let mut querier = match self.querier.take() {
             Some(querier) => querier,
-            None => Asker::of_fleet(options, self.target)
+            None => Querier::connect(options, self.target)
                 .await
                 .map_err(|failure| failure.to_string())?,
         };
-        let mut evaluation = querier.evaluate(&self.question).await;
+        let mut evaluation = querier.evaluate(&self.query).await;
         let is_rejected = |failure: &Failure| failure.exit == Exit::Invalid;
         if evaluation.as_ref().is_err_and(is_rejected) {
             // Older agents reject the newer columns, so fall back to the basic query.
-            self.question = Overview::question().map_err(|error| error.to_string())?;
-            evaluation = querier.evaluate(&self.question).await;
+            self.query = Overview::query().map_err(|error| error.to_string())?;
+            evaluation = querier.evaluate(&self.query).await;
         }
         let evaluation = evaluation.map_err(|failure| failure.to_string())?;
-        self.asker = Some(querier);
-        Overview::of(evaluation).map(Snapshot::from)
+        self.querier = Some(querier);
+        Overview::from_evaluation(evaluation).map(Snapshot::from)
     }
 }
 
 /// Prints one snapshot per refresh. A failed refresh prints an error and does not stop the loop.
-async fn print_looks(
+async fn print_snapshots(
     args: &TopArgs,
-    mut poller: Looks<'_>,
+    mut poller: Poller<'_>,
     printer: Printer,
 ) -> Result<(), Failure> {
     let mut ticks = interval(args.interval);
@@ -119,7 +119,7 @@ async fn print_looks(
     while args.count.is_none_or(|count| refreshes < count) {
         ticks.tick().await;
         refreshes += 1;
-        let value = match poller.look().await {
+        let value = match poller.refresh().await {
             Ok(snapshot) => serde_json::to_value(snapshot).map_err(anyhow::Error::from)?,
             Err(error) => serde_json::json!({"error": error}),
         };
@@ -134,21 +134,21 @@ async fn print_looks(
 }
 
 /// Runs the UI event loop, which handles key presses, refreshes and the results of actions.
-async fn show(
+async fn run_ui(
     args: &TopArgs,
-    mut poller: Looks<'_>,
+    mut poller: Poller<'_>,
     target: &Target,
     mut terminal: DefaultTerminal,
 ) -> Result<(), Failure> {
     let mut terminate = signal(SignalKind::terminate()).map_err(anyhow::Error::from)?;
     let mut hang_up = signal(SignalKind::hangup()).map_err(anyhow::Error::from)?;
-    let mut keys = keyboard();
+    let mut keys = spawn_event_reader();
     let (outcome_sender, mut outcomes) = mpsc::channel::<String>(16);
     let mut model = Model::default();
     let mut ticks = interval(args.interval);
     ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
     let (mut last_refresh, mut refreshes) = (Instant::now(), 0);
-    let mut refresh = Box::pin(looks_after(&mut poller, &mut ticks));
+    let mut refresh = Box::pin(refresh_after_tick(&mut poller, &mut ticks));
     loop {
         terminal
             .draw(|frame| screen::draw(frame, &model))
@@ -158,24 +158,24 @@ async fn show(
             _ = hang_up.recv() => return Ok(()),
             Some(message) = outcomes.recv() => model.message = message,
             (result, poller, ticks) = &mut refresh => {
-                model.see(result, last_refresh.elapsed().as_secs_f64());
+                model.update(result, last_refresh.elapsed().as_secs_f64());
                 last_refresh = Instant::now();
                 refreshes += 1;
                 if args.count.is_some_and(|count| refreshes >= count) {
                     return Ok(());
                 }
-                refresh = Box::pin(looks_after(poller, ticks));
+                refresh = Box::pin(refresh_after_tick(poller, ticks));
             }
             pressed = keys.recv() => match pressed {
                 None => return Ok(()),
                 Some(Event::Key(key)) if key.kind == KeyEventKind::Press => {
                     model.message.clear();
-                    match model.press(key) {
+                    match model.handle_key(key) {
                         Effect::None => {}
                         Effect::Quit => return Ok(()),
-                        Effect::Do(action) => {
+                        Effect::Execute(action) => {
                             model.message = "sending request".to_owned();
-                            tokio::spawn(ask(action, target.clone(), outcome_sender.clone()));
+                            tokio::spawn(execute_and_report(action, target.clone(), outcome_sender.clone()));
                         }
                     }
                 }
@@ -186,24 +186,24 @@ async fn show(
 }
 
 /// Refreshes after the next tick. Returns the borrows, so that the caller can start the next refresh.
-async fn looks_after<'a, 'b>(
-    poller: &'a mut Looks<'b>,
+async fn refresh_after_tick<'a, 'b>(
+    poller: &'a mut Poller<'b>,
     ticks: &'a mut tokio::time::Interval,
 ) -> (
     Result<Snapshot, String>,
-    &'a mut Looks<'b>,
+    &'a mut Poller<'b>,
     &'a mut tokio::time::Interval,
 ) {
     ticks.tick().await;
-    (poller.look().await, poller, ticks)
+    (poller.refresh().await, poller, ticks)
 }
 
 /// Reads terminal events on a separate thread, which exits when the receiver is dropped.
-fn keyboard() -> mpsc::Receiver<Event> {
+fn spawn_event_reader() -> mpsc::Receiver<Event> {
     let (sender, receiver) = mpsc::channel(16);
     std::thread::spawn(move || {
         while !sender.is_closed() {
-            let event = match event::poll(KEYS) {
+            let event = match event::poll(KEYBOARD_POLL_INTERVAL) {
                 Ok(false) => continue,
                 Ok(true) => event::read(),
                 Err(error) => Err(error),
@@ -219,8 +219,8 @@ fn keyboard() -> mpsc::Receiver<Event> {
 }
 
 /// Executes `action`, and sends a description of the result to the UI.
-async fn ask(action: Action, target: Target, outcome_sender: mpsc::Sender<String>) {
-    let message = match asked(&action, &target).await {
+async fn execute_and_report(action: Action, target: Target, outcome_sender: mpsc::Sender<String>) {
+    let message = match execute(&action, &target).await {
         Ok(response) if response.unchanged => {
             format!("{}: no change was needed", action.subject)
         }
@@ -236,7 +236,7 @@ async fn ask(action: Action, target: Target, outcome_sender: mpsc::Sender<String
     let _ = outcome_sender.send(message).await;
 }
 
-async fn asked(action: &Action, target: &Target) -> Result<v1::WriteOverrideResponse, Failure> {
+async fn execute(action: &Action, target: &Target) -> Result<v1::WriteOverrideResponse, Failure> {
     const COMMENT: &str = "top";
     let mut client = Client::connect(target).await?;
     let comment = COMMENT.to_owned();
@@ -247,7 +247,7 @@ async fn asked(action: &Action, target: &Target) -> Result<v1::WriteOverrideResp
                 comment,
                 ..Default::default()
             });
-            answer(client.admin.drain_node(request).await)
+            into_message(client.admin.drain_node(request).await)
         }
         (Subject::Node(node), false) => {
             let request = client.request(v1::UndrainNodeRequest {
@@ -255,7 +255,7 @@ async fn asked(action: &Action, target: &Target) -> Result<v1::WriteOverrideResp
                 comment,
                 ..Default::default()
             });
-            answer(client.admin.undrain_node(request).await)
+            into_message(client.admin.undrain_node(request).await)
         }
         (Subject::Server { backend, server }, is_drain) => {
             let state = if is_drain {
@@ -270,7 +270,7 @@ async fn asked(action: &Action, target: &Target) -> Result<v1::WriteOverrideResp
                 comment,
                 ..Default::default()
             });
-            answer(client.admin.set_server_state(request).await)
+            into_message(client.admin.set_server_state(request).await)
         }
         (Subject::Backend(name), _) => Err(Failure::invalid(format!(
             "{name}: a backend cannot be drained"

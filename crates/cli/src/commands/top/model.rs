@@ -3,11 +3,11 @@
 
 use std::collections::BTreeMap;
 
-use hafleet_kit::words;
+use hafleet_kit::display;
 use hafleet_query::ServerState;
 use ratatui::crossterm::event::{KeyCode, KeyEvent, KeyModifiers};
 
-use super::snapshot::{Server, Snapshot, state_words};
+use super::snapshot::{Server, Snapshot, format_states};
 use super::table::{self, Row, Subject, View};
 
 /// The side effect that a key press requests.
@@ -16,7 +16,7 @@ pub(super) enum Effect {
     None,
     Quit,
     /// Send this action to the fleet.
-    Do(Action),
+    Execute(Action),
 }
 
 /// A request to drain or undrain a node or server.
@@ -29,7 +29,7 @@ pub(super) struct Action {
 
 impl Action {
     /// Returns the confirmation prompt.
-    pub(super) fn question(&self) -> String {
+    pub(super) fn prompt(&self) -> String {
         match (self.is_drain, &self.subject) {
             (true, Subject::Node(node)) => format!("drain node {node} and withdraw it from DNS?"),
             (false, Subject::Node(node)) => format!("undrain node {node}?"),
@@ -56,15 +56,15 @@ pub(super) struct Model {
     /// The text that rows must contain, ignoring case.
     pub(super) filter: String,
     /// The sort column of each view.
-    sort: BTreeMap<View, usize>,
+    sort_columns: BTreeMap<View, usize>,
     is_reversed: bool,
     /// The selected row, tracked by subject so that the selection survives reordering.
-    chosen: Option<Subject>,
+    selected: Option<Subject>,
     pub(super) snapshot: Option<Snapshot>,
     /// Errors per second since the previous snapshot.
     error_rates: BTreeMap<Subject, f64>,
     /// The error of the last refresh. If set, the snapshot is stale.
-    pub(super) trouble: Option<String>,
+    pub(super) refresh_error: Option<String>,
     /// The status line, such as the result of the last action.
     pub(super) message: String,
 }
@@ -75,12 +75,12 @@ impl Default for Model {
             view: View::Servers,
             mode: Mode::Browse,
             filter: String::new(),
-            sort: BTreeMap::new(),
+            sort_columns: BTreeMap::new(),
             is_reversed: false,
-            chosen: None,
+            selected: None,
             snapshot: None,
             error_rates: BTreeMap::new(),
-            trouble: None,
+            refresh_error: None,
             message: String::new(),
         }
     }
@@ -88,16 +88,16 @@ impl Default for Model {
 
 impl Model {
     /// Applies the result of a refresh that completed `seconds` after the previous one.
-    pub(super) fn see(&mut self, result: Result<Snapshot, String>, seconds: f64) {
+    pub(super) fn update(&mut self, result: Result<Snapshot, String>, seconds: f64) {
         match result {
             Ok(snapshot) => {
                 if let Some(previous) = &self.snapshot {
                     self.error_rates = error_rates(previous, &snapshot, seconds);
                 }
-                self.trouble = None;
+                self.refresh_error = None;
                 self.snapshot = Some(snapshot);
             }
-            Err(error) => self.trouble = Some(error),
+            Err(error) => self.refresh_error = Some(error),
         }
     }
 
@@ -109,7 +109,7 @@ impl Model {
         let mut rows = table::rows(self.view, snapshot, &self.error_rates);
         let filter = self.filter.to_lowercase();
         rows.retain(|row| row.contains(&filter));
-        let column = self.sort();
+        let column = self.sort_column();
         rows.sort_by(|a, b| {
             let order = a.compare(b, column);
             if self.is_reversed {
@@ -122,8 +122,8 @@ impl Model {
     }
 
     /// Returns the sort column of the current view.
-    pub(super) fn sort(&self) -> usize {
-        self.sort.get(&self.view).copied().unwrap_or_default()
+    pub(super) fn sort_column(&self) -> usize {
+        self.sort_columns.get(&self.view).copied().unwrap_or_default()
     }
 
     pub(super) fn is_reversed(&self) -> bool {
@@ -131,14 +131,14 @@ impl Model {
     }
 
     /// Returns the index of the selected row in `rows`, or of the first row if the selected row no longer exists.
-    pub(super) fn position(&self, rows: &[Row]) -> Option<usize> {
+    pub(super) fn selected_index(&self, rows: &[Row]) -> Option<usize> {
         let selected = rows
             .iter()
-            .position(|row| Some(&row.subject) == self.chosen.as_ref());
+            .position(|row| Some(&row.subject) == self.selected.as_ref());
         selected.or(if rows.is_empty() { None } else { Some(0) })
     }
 
-    pub(super) fn press(&mut self, key: KeyEvent) -> Effect {
+    pub(super) fn handle_key(&mut self, key: KeyEvent) -> Effect {
         // Ctrl with a letter is a distinct key. Terminals send Ctrl+J for a pasted newline, and some send Ctrl+H for
         // Backspace.
         let code = match key.code {
@@ -150,15 +150,15 @@ impl Model {
             code => code,
         };
         match self.mode.clone() {
-            Mode::Browse => self.browse(code),
+            Mode::Browse => self.handle_browse_key(code),
             Mode::Filter => {
-                self.type_filter(code);
+                self.handle_filter_key(code);
                 Effect::None
             }
             Mode::Confirm(action) => {
                 self.mode = Mode::Browse;
                 match code {
-                    KeyCode::Char('y' | 'Y') => Effect::Do(action),
+                    KeyCode::Char('y' | 'Y') => Effect::Execute(action),
                     _ => {
                         self.message = "cancelled".to_owned();
                         Effect::None
@@ -168,7 +168,7 @@ impl Model {
         }
     }
 
-    fn browse(&mut self, code: KeyCode) -> Effect {
+    fn handle_browse_key(&mut self, code: KeyCode) -> Effect {
         self.message.clear();
         match code {
             KeyCode::Char('q') => return Effect::Quit,
@@ -177,27 +177,27 @@ impl Model {
             KeyCode::Char('2') => self.view = View::Backends,
             KeyCode::Char('3') => self.view = View::Servers,
             KeyCode::Char('s') => {
-                let next = (self.sort() + 1) % self.view.columns().len();
-                self.sort.insert(self.view, next);
+                let next = (self.sort_column() + 1) % self.view.columns().len();
+                self.sort_columns.insert(self.view, next);
             }
             KeyCode::Char('o') => self.is_reversed = !self.is_reversed,
             KeyCode::Char('/') => self.mode = Mode::Filter,
             KeyCode::Esc => self.filter.clear(),
-            KeyCode::Up | KeyCode::Char('k') => self.step(-1),
-            KeyCode::Down | KeyCode::Char('j') => self.step(1),
-            KeyCode::PageUp => self.step(-10),
-            KeyCode::PageDown => self.step(10),
-            KeyCode::Home | KeyCode::Char('g') => self.step(isize::MIN),
-            KeyCode::End | KeyCode::Char('G') => self.step(isize::MAX),
-            KeyCode::Enter => self.enter(),
-            KeyCode::Char('d') => self.ask(true),
-            KeyCode::Char('r') => self.ask(false),
+            KeyCode::Up | KeyCode::Char('k') => self.move_selection(-1),
+            KeyCode::Down | KeyCode::Char('j') => self.move_selection(1),
+            KeyCode::PageUp => self.move_selection(-10),
+            KeyCode::PageDown => self.move_selection(10),
+            KeyCode::Home | KeyCode::Char('g') => self.move_selection(isize::MIN),
+            KeyCode::End | KeyCode::Char('G') => self.move_selection(isize::MAX),
+            KeyCode::Enter => self.open_selection(),
+            KeyCode::Char('d') => self.request_confirmation(true),
+            KeyCode::Char('r') => self.request_confirmation(false),
             _ => {}
         }
         Effect::None
     }
 
-    fn type_filter(&mut self, code: KeyCode) {
+    fn handle_filter_key(&mut self, code: KeyCode) {
         match code {
             KeyCode::Enter => self.mode = Mode::Browse,
             KeyCode::Esc => {
@@ -212,24 +212,24 @@ impl Model {
         }
     }
 
-    fn step(&mut self, offset: isize) {
+    fn move_selection(&mut self, offset: isize) {
         let rows = self.rows();
-        let Some(position) = self.position(&rows) else {
+        let Some(position) = self.selected_index(&rows) else {
             return;
         };
         let position = position.saturating_add_signed(offset).min(rows.len() - 1);
-        self.chosen = rows.get(position).map(|row| row.subject.clone());
+        self.selected = rows.get(position).map(|row| row.subject.clone());
     }
 
-    fn subject(&self) -> Option<Subject> {
+    fn selected_subject(&self) -> Option<Subject> {
         let rows = self.rows();
-        let position = self.position(&rows)?;
+        let position = self.selected_index(&rows)?;
         rows.get(position).map(|row| row.subject.clone())
     }
 
     /// Opens the servers of the selected backend, or shows the state and last health check of the selected server.
-    fn enter(&mut self) {
-        match self.subject() {
+    fn open_selection(&mut self) {
+        match self.selected_subject() {
             Some(Subject::Backend(name)) => {
                 self.filter = format!("{name}/");
                 self.view = View::Servers;
@@ -244,7 +244,7 @@ impl Model {
                         detail => detail,
                     };
                     let (states, since) =
-                        (state_words(&server.states), words::span(server.seconds));
+                        (format_states(&server.states), display::format_seconds(server.seconds));
                     format!(
                         "{}/{}: {states} for {since}: {check}",
                         server.backend, server.name
@@ -257,19 +257,19 @@ impl Model {
     }
 
     /// Returns a warning if `action` drains the last available server of a backend, according to the current snapshot.
-    pub(super) fn loss(&self, action: &Action) -> Option<String> {
+    pub(super) fn impact_warning(&self, action: &Action) -> Option<String> {
         let Subject::Server { backend, server } = &action.subject else {
             return None;
         };
         let servers = self.snapshot.iter().flat_map(|snapshot| &snapshot.servers);
-        let mut serving = servers.filter(|entry| entry.backend == *backend && serves(entry));
+        let mut serving = servers.filter(|entry| entry.backend == *backend && receives_traffic(entry));
         let is_last = serving.next()?.name == *server && serving.next().is_none();
         (action.is_drain && is_last)
             .then(|| format!("clients will lose the last available server of {backend}"))
     }
 
-    fn ask(&mut self, is_drain: bool) {
-        match self.subject() {
+    fn request_confirmation(&mut self, is_drain: bool) {
+        match self.selected_subject() {
             Some(Subject::Backend(_)) => {
                 "a backend cannot be drained; press Enter to select one of its servers"
                     .clone_into(&mut self.message);
@@ -281,21 +281,21 @@ impl Model {
 }
 
 /// Returns whether any node sends requests to `server`.
-fn serves(server: &Server) -> bool {
+fn receives_traffic(server: &Server) -> bool {
     use ServerState::{GoingDown, Unchecked, Up};
     let mut states = server.states.keys();
-    states.any(|state| matches!(ServerState::read(state, None), Up | GoingDown | Unchecked))
+    states.any(|state| matches!(ServerState::from_status(state, None), Up | GoingDown | Unchecked))
 }
 
 fn error_rates(before: &Snapshot, now: &Snapshot, seconds: f64) -> BTreeMap<Subject, f64> {
-    let before: BTreeMap<_, _> = table::errors(before).into_iter().collect();
+    let before: BTreeMap<_, _> = table::error_counts(before).into_iter().collect();
     let rate = |(subject, errors): (Subject, u64)| {
         let earlier = before.get(&subject)?;
         // HAProxy's counters reset on reload.
         let new = u32::try_from(errors.saturating_sub(*earlier)).unwrap_or(u32::MAX);
         Some((subject, f64::from(new) / seconds.max(0.001)))
     };
-    table::errors(now).into_iter().filter_map(rate).collect()
+    table::error_counts(now).into_iter().filter_map(rate).collect()
 }
 
 #[cfg(test)]

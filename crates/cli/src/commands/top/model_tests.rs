@@ -6,9 +6,9 @@ use super::super::screen;
 use super::super::snapshot::tests::snapshot;
 use super::*;
 
-fn seen() -> Model {
+fn loaded_model() -> Model {
     let mut model = Model::default();
-    model.see(Ok(snapshot()), 1.0);
+    model.update(Ok(snapshot()), 1.0);
     model
 }
 
@@ -23,12 +23,12 @@ fn press(model: &mut Model, keys: &str) -> Effect {
             '↓' => KeyCode::Down,
             other => KeyCode::Char(other),
         };
-        effect = model.press(KeyEvent::new(code, KeyModifiers::NONE));
+        effect = model.handle_key(KeyEvent::new(code, KeyModifiers::NONE));
     }
     effect
 }
 
-fn drawn(model: &Model, width: u16, height: u16) -> String {
+fn render(model: &Model, width: u16, height: u16) -> String {
     let mut terminal = Terminal::new(TestBackend::new(width, height)).unwrap();
     terminal.draw(|frame| screen::draw(frame, model)).unwrap();
     terminal.backend().to_string()
@@ -36,7 +36,7 @@ fn drawn(model: &Model, width: u16, height: u16) -> String {
 
 #[track_caller]
 fn assert_shows(model: &Model, expected: &[&str]) {
-    let screen = drawn(model, 100, 12);
+    let screen = render(model, 100, 12);
     for text in expected {
         assert!(screen.contains(text), "{text:?} is not on\n{screen}");
     }
@@ -51,7 +51,7 @@ fn names(model: &Model) -> Vec<String> {
 fn views_show_snapshot_data() {
     let mut model = Model::default();
     assert_shows(&model, &["loading"]);
-    model.see(Ok(snapshot()), 1.0);
+    model.update(Ok(snapshot()), 1.0);
     assert_shows(
         &model,
         &[
@@ -71,12 +71,12 @@ fn views_show_snapshot_data() {
 
 #[test]
 fn rows_can_be_sorted_and_filtered() {
-    let mut model = seen();
+    let mut model = loaded_model();
     assert_eq!(names(&model), ["app/s1", "app/s2"]);
     press(&mut model, "o");
     assert_eq!(names(&model), ["app/s2", "app/s1"]);
     press(&mut model, "osss");
-    assert_eq!(model.view.columns()[model.sort()].title, "queue");
+    assert_eq!(model.view.columns()[model.sort_column()].title, "queue");
     assert_eq!(names(&model), ["app/s2", "app/s1"]);
     press(&mut model, "/DOXX\x08\x08wn\n");
     assert_eq!(
@@ -93,12 +93,12 @@ fn rows_can_be_sorted_and_filtered() {
 
 #[test]
 fn actions_require_confirmation() {
-    let mut model = seen();
+    let mut model = loaded_model();
     assert_eq!(press(&mut model, "↓d"), Effect::None);
     assert_shows(&model, &["drain app/s2 on all nodes? y/n"]);
     assert_eq!(press(&mut model, "n"), Effect::None);
     assert_shows(&model, &["cancelled"]);
-    let action = |is_drain, subject| Effect::Do(Action { is_drain, subject });
+    let action = |is_drain, subject| Effect::Execute(Action { is_drain, subject });
     let server = Subject::Server {
         backend: "app".into(),
         server: "s2".into(),
@@ -116,47 +116,47 @@ fn actions_require_confirmation() {
 #[test]
 fn draining_last_available_server_shows_warning() {
     let warning = "clients will lose the last available server of app";
-    let mut model = seen();
+    let mut model = loaded_model();
     press(&mut model, "d");
-    assert!(!drawn(&model, 100, 12).contains(warning));
+    assert!(!render(&model, 100, 12).contains(warning));
     let mut down = snapshot();
     down.servers[1].states = [("DOWN".to_owned(), 2)].into();
-    model.see(Ok(down), 1.0);
+    model.update(Ok(down), 1.0);
     assert_shows(&model, &["drain app/s1 on all nodes? y/n", warning]);
 }
 
 #[test]
 fn selection_survives_reordering_and_removal() {
-    let mut model = seen();
+    let mut model = loaded_model();
     press(&mut model, "↓↓↓");
-    assert_eq!(model.position(&model.rows()), Some(1));
+    assert_eq!(model.selected_index(&model.rows()), Some(1));
     press(&mut model, "o");
-    assert_eq!(model.position(&model.rows()), Some(0));
+    assert_eq!(model.selected_index(&model.rows()), Some(0));
     let mut fewer = snapshot();
     fewer.servers.pop();
-    model.see(Ok(fewer), 1.0);
-    assert_eq!(model.position(&model.rows()), Some(0));
-    model.see(Ok(Snapshot::default()), 1.0);
-    assert_eq!(model.position(&model.rows()), None);
+    model.update(Ok(fewer), 1.0);
+    assert_eq!(model.selected_index(&model.rows()), Some(0));
+    model.update(Ok(Snapshot::default()), 1.0);
+    assert_eq!(model.selected_index(&model.rows()), None);
     assert_eq!(press(&mut model, "↓d\n"), Effect::None);
 }
 
 #[test]
 fn failed_refresh_keeps_stale_data() {
-    let mut model = seen();
-    model.see(Err("nobody answers\nat all".into()), 1.0);
+    let mut model = loaded_model();
+    model.update(Err("nobody answers\nat all".into()), 1.0);
     assert_shows(&model, &["stale data: nobody answers", "app/s1"]);
-    model.see(Ok(snapshot()), 1.0);
-    assert!(!drawn(&model, 100, 12).contains("stale data"));
+    model.update(Ok(snapshot()), 1.0);
+    assert!(!render(&model, 100, 12).contains("stale data"));
 }
 
 #[test]
 fn error_rate_ignores_counter_resets() {
-    let mut model = seen();
+    let mut model = loaded_model();
     let mut later = snapshot();
     later.servers[0].traffic.errors += 10;
     later.servers[1].traffic.errors = 0;
-    model.see(Ok(later), 4.0);
+    model.update(Ok(later), 4.0);
     let rows = model.rows();
     let rates: Vec<_> = rows.iter().map(|row| row.cells[5].text()).collect();
     assert_eq!(rates, ["2.5", "0.0"]);
@@ -164,28 +164,28 @@ fn error_rate_ignores_counter_resets() {
 
 #[test]
 fn renders_at_any_terminal_size() {
-    let mut model = seen();
+    let mut model = loaded_model();
     for view in ["1", "2", "3"] {
         press(&mut model, view);
         for (width, height) in [(1, 1), (3, 2), (10, 4), (40, 5), (300, 100)] {
-            drawn(&model, width, height);
+            render(&model, width, height);
         }
     }
-    assert!(drawn(&model, 47, 8).contains("app/s1"));
+    assert!(render(&model, 47, 8).contains("app/s1"));
 }
 
 #[test]
 fn q_and_ctrl_c_quit() {
-    let mut model = seen();
+    let mut model = loaded_model();
     assert_eq!(press(&mut model, "q"), Effect::Quit);
     let control = KeyEvent::new(KeyCode::Char('c'), KeyModifiers::CONTROL);
     press(&mut model, "/");
-    assert_eq!(model.press(control), Effect::Quit);
+    assert_eq!(model.handle_key(control), Effect::Quit);
 }
 
 #[test]
 fn enter_on_server_shows_check_result() {
-    let mut model = seen();
+    let mut model = loaded_model();
     press(&mut model, "↓\n");
     assert!(
         model.message.contains("DOWN on 1, UP on 1 for 90 s"),
@@ -201,14 +201,14 @@ fn enter_on_server_shows_check_result() {
 
 #[test]
 fn control_keys_are_not_treated_as_letters() {
-    let mut model = seen();
+    let mut model = loaded_model();
     press(&mut model, "/app");
     for letter in ['j', 'w'] {
-        model.press(KeyEvent::new(KeyCode::Char(letter), KeyModifiers::CONTROL));
+        model.handle_key(KeyEvent::new(KeyCode::Char(letter), KeyModifiers::CONTROL));
         assert_eq!(model.filter, "app");
     }
     // Ctrl+J ended the input, as a pasted newline does. Ctrl+D must not start a drain.
     assert_eq!(model.mode, Mode::Browse);
-    model.press(KeyEvent::new(KeyCode::Char('d'), KeyModifiers::CONTROL));
+    model.handle_key(KeyEvent::new(KeyCode::Char('d'), KeyModifiers::CONTROL));
     assert_eq!(model.mode, Mode::Browse);
 }

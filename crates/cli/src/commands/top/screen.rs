@@ -8,7 +8,7 @@ use ratatui::widgets::{Cell, Paragraph, Row, Table, TableState};
 
 use super::model::{Mode, Model};
 use super::table::{self, View};
-use crate::print::{Tone, has_colour, within_line};
+use crate::print::{Tone, has_colour, sanitize_line};
 
 const HELP: &str = "q quit  Tab view  s sort  o order  / filter  d drain  r ready";
 
@@ -19,9 +19,9 @@ pub(super) fn draw(frame: &mut Frame<'_>, model: &Model) {
         Constraint::Length(1),
     ])
     .areas(frame.area());
-    frame.render_widget(Paragraph::new(heading(model)), head);
+    frame.render_widget(Paragraph::new(header_lines(model)), head);
     draw_table(frame, model, body);
-    frame.render_widget(Paragraph::new(footing(model)), foot);
+    frame.render_widget(Paragraph::new(footer_line(model)), foot);
 }
 
 fn colour(tone: Tone) -> Style {
@@ -37,7 +37,7 @@ fn colour(tone: Tone) -> Style {
     }
 }
 
-fn heading(model: &Model) -> Vec<Line<'_>> {
+fn header_lines(model: &Model) -> Vec<Line<'_>> {
     let tabs = View::ALL.iter().enumerate().map(|(index, view)| {
         let style = if *view == model.view {
             Style::new().add_modifier(Modifier::REVERSED)
@@ -60,9 +60,9 @@ fn summary(model: &Model) -> Vec<Span<'_>> {
         spans.push(Span::styled(message, colour(Tone::Bad)));
         spans.push(Span::raw("  "));
     };
-    if let Some(error) = &model.trouble {
+    if let Some(error) = &model.refresh_error {
         let message = error.lines().next().unwrap_or_default();
-        push_error(format!("stale data: {}", within_line(message)));
+        push_error(format!("stale data: {}", sanitize_line(message)));
     }
     let Some(snapshot) = &model.snapshot else {
         spans.push(Span::raw("loading"));
@@ -83,12 +83,12 @@ fn summary(model: &Model) -> Vec<Span<'_>> {
 }
 
 fn draw_table(frame: &mut Frame<'_>, model: &Model, area: Rect) {
-    let visible = model.view.fitting(area.width);
+    let visible = model.view.visible_columns(area.width);
     let columns = model.view.columns();
     let rows = model.rows();
     let header = visible.iter().map(|position| {
         let title = columns[*position].title.to_uppercase();
-        let arrow = match (model.sort() == *position, model.is_reversed()) {
+        let arrow = match (model.sort_column() == *position, model.is_reversed()) {
             (false, _) => "",
             (true, false) => "↓",
             (true, true) => "↑",
@@ -96,7 +96,7 @@ fn draw_table(frame: &mut Frame<'_>, model: &Model, area: Rect) {
         Cell::new(format!("{title}{arrow}"))
     });
     let header = Row::new(header).style(Style::new().add_modifier(Modifier::BOLD));
-    let body = rows.iter().map(|row| drawn(row, &visible));
+    let body = rows.iter().map(|row| render_row(row, &visible));
     // The name and state columns share the remaining width.
     let widths = visible.iter().map(|position| match position {
         0 | 1 => Constraint::Min(columns[*position].width),
@@ -105,11 +105,11 @@ fn draw_table(frame: &mut Frame<'_>, model: &Model, area: Rect) {
     let table = Table::new(body, widths)
         .header(header)
         .row_highlight_style(Style::new().add_modifier(Modifier::REVERSED));
-    let mut state = TableState::new().with_selected(model.position(&rows));
+    let mut state = TableState::new().with_selected(model.selected_index(&rows));
     frame.render_stateful_widget(table, area, &mut state);
 }
 
-fn drawn<'a>(row: &'a table::Row, visible: &[usize]) -> Row<'a> {
+fn render_row<'a>(row: &'a table::Row, visible: &[usize]) -> Row<'a> {
     let cells = visible.iter().map(|position| {
         let cell = row.cells.get(*position);
         let text = cell.map_or("", table::Cell::text);
@@ -121,15 +121,15 @@ fn drawn<'a>(row: &'a table::Row, visible: &[usize]) -> Row<'a> {
     Row::new(cells)
 }
 
-fn footing(model: &Model) -> Line<'_> {
+fn footer_line(model: &Model) -> Line<'_> {
     match &model.mode {
         Mode::Filter => Line::from(format!("/{}", model.filter)),
         Mode::Confirm(action) => {
             let style = colour(Tone::Warning).add_modifier(Modifier::BOLD);
-            let warning = model.loss(action).unwrap_or_default();
-            Line::styled(format!("{} y/n  {warning}", action.question()), style)
+            let warning = model.impact_warning(action).unwrap_or_default();
+            Line::styled(format!("{} y/n  {warning}", action.prompt()), style)
         }
-        Mode::Browse if !model.message.is_empty() => Line::from(within_line(&model.message)),
+        Mode::Browse if !model.message.is_empty() => Line::from(sanitize_line(&model.message)),
         Mode::Browse => Line::from(HELP),
     }
 }

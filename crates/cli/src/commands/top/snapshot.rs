@@ -118,7 +118,7 @@ fn add_server(server: &mut Server, view: ServerView) {
 }
 
 /// Formats the common state, or each state with its node count if the nodes disagree.
-pub(super) fn state_words(states: &BTreeMap<String, u64>) -> String {
+pub(super) fn format_states(states: &BTreeMap<String, u64>) -> String {
     match states.len() {
         1 => states.keys().cloned().collect(),
         _ => {
@@ -204,7 +204,7 @@ pub(super) mod tests {
             (1, 2, 60)
         );
         let server = &snapshot.servers[1];
-        assert_eq!(state_words(&server.states), "DOWN on 1, UP on 1");
+        assert_eq!(format_states(&server.states), "DOWN on 1, UP on 1");
         assert_eq!((server.traffic.sessions, server.traffic.queue), (2, 10));
         assert_eq!(snapshot.missing[0].node_id, "n3");
     }

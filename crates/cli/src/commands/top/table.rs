@@ -4,8 +4,8 @@ use std::cmp::Ordering;
 use std::collections::BTreeMap;
 use std::fmt;
 
-use super::snapshot::{Backend, Node, Server, Snapshot, state_words};
-use crate::print::{Tone, within_line};
+use super::snapshot::{Backend, Node, Server, Snapshot, format_states};
+use crate::print::{Tone, sanitize_line};
 use hafleet_query::overview::Traffic;
 
 /// The table that is on display.
@@ -106,7 +106,7 @@ impl View {
     }
 
     /// Returns the indices into [`View::columns`] of the columns that fit in `width`.
-    pub(super) fn fitting(self, width: u16) -> Vec<usize> {
+    pub(super) fn visible_columns(self, width: u16) -> Vec<usize> {
         let columns = self.columns();
         let mut ranked: Vec<_> = (0..columns.len()).collect();
         ranked.sort_by_key(|position| columns[*position].rank);
@@ -135,14 +135,14 @@ pub(super) struct Row {
 /// A table cell. Numbers sort in descending order, and text alphabetically.
 #[derive(Debug, Clone, PartialEq)]
 pub(super) enum Cell {
-    Words(String),
-    Figure(f64, String),
+    Text(String),
+    Number(f64, String),
 }
 
 impl Cell {
     pub(super) fn text(&self) -> &str {
         match self {
-            Self::Words(text) | Self::Figure(_, text) => text,
+            Self::Text(text) | Self::Number(_, text) => text,
         }
     }
 }
@@ -158,7 +158,7 @@ impl Row {
     /// Compares two rows by `column`, and then by name.
     pub(super) fn compare(&self, other: &Self, column: usize) -> Ordering {
         let order = match (self.cells.get(column), other.cells.get(column)) {
-            (Some(Cell::Figure(a, _)), Some(Cell::Figure(b, _))) => b.total_cmp(a),
+            (Some(Cell::Number(a, _)), Some(Cell::Number(b, _))) => b.total_cmp(a),
             (Some(a), Some(b)) => a.text().cmp(b.text()),
             _ => Ordering::Equal,
         };
@@ -177,7 +177,7 @@ pub(super) fn rows(
         View::Nodes => {
             let unresponsive = snapshot.missing.iter().map(|missing| Row {
                 subject: Subject::Node(missing.node_id.clone()),
-                cells: vec![words(&missing.node_id), words("no response")],
+                cells: vec![text_cell(&missing.node_id), text_cell("no response")],
                 tone: Tone::Bad,
             });
             let nodes = snapshot.nodes.iter().map(|node| {
@@ -195,7 +195,7 @@ pub(super) fn rows(
         }
         View::Servers => {
             let servers = snapshot.servers.iter().map(|server| {
-                let subject = of_server(server);
+                let subject = server_subject(server);
                 server_row(server, rate(&subject), subject)
             });
             servers.collect()
@@ -204,7 +204,7 @@ pub(super) fn rows(
 }
 
 /// Returns the cumulative error count of each node, backend and server.
-pub(super) fn errors(snapshot: &Snapshot) -> Vec<(Subject, u64)> {
+pub(super) fn error_counts(snapshot: &Snapshot) -> Vec<(Subject, u64)> {
     let nodes = snapshot.nodes.iter();
     let nodes = nodes.map(|node| (Subject::Node(node.id.clone()), node.traffic.errors));
     let backends = snapshot.backends.iter().map(|backend| {
@@ -212,30 +212,30 @@ pub(super) fn errors(snapshot: &Snapshot) -> Vec<(Subject, u64)> {
         (subject, backend.traffic.errors)
     });
     let servers = snapshot.servers.iter();
-    let servers = servers.map(|server| (of_server(server), server.traffic.errors));
+    let servers = servers.map(|server| (server_subject(server), server.traffic.errors));
     nodes.chain(backends).chain(servers).collect()
 }
 
-fn of_server(server: &Server) -> Subject {
+fn server_subject(server: &Server) -> Subject {
     Subject::Server {
         backend: server.backend.clone(),
         server: server.name.clone(),
     }
 }
 
-fn words(text: impl Into<String>) -> Cell {
-    Cell::Words(within_line(&text.into()))
+fn text_cell(text: impl Into<String>) -> Cell {
+    Cell::Text(sanitize_line(&text.into()))
 }
 
-fn count(count: u64) -> Cell {
+fn count_cell(count: u64) -> Cell {
     let value = u32::try_from(count).unwrap_or(u32::MAX);
-    Cell::Figure(f64::from(value), count.to_string())
+    Cell::Number(f64::from(value), count.to_string())
 }
 
-fn per_second(rate: Option<f64>) -> Cell {
+fn rate_cell(rate: Option<f64>) -> Cell {
     match rate {
-        None => Cell::Figure(0.0, "-".to_owned()),
-        Some(rate) => Cell::Figure(rate, format!("{rate:.1}")),
+        None => Cell::Number(0.0, "-".to_owned()),
+        Some(rate) => Cell::Number(rate, format!("{rate:.1}")),
     }
 }
 
@@ -248,14 +248,14 @@ fn node_row(node: &Node, error_rate: Option<f64>, subject: Subject) -> Row {
         (problem, ..) => (problem, Tone::Bad),
     };
     let cells = vec![
-        words(&node.id),
-        words(state),
-        count(sessions),
-        count(rate),
-        per_second(error_rate),
-        words(&node.applied_revision),
-        words(&node.zone),
-        words(&node.version),
+        text_cell(&node.id),
+        text_cell(state),
+        count_cell(sessions),
+        count_cell(rate),
+        rate_cell(error_rate),
+        text_cell(&node.applied_revision),
+        text_cell(&node.zone),
+        text_cell(&node.version),
     ];
     Row {
         subject,
@@ -272,15 +272,15 @@ fn backend_row(backend: &Backend, error_rate: Option<f64>, subject: Subject) -> 
         ..
     } = backend.traffic;
     let cells = vec![
-        words(&backend.name),
-        words(state_words(&backend.states)),
-        words(format!("{} of {}", backend.up, backend.total)),
-        count(sessions),
-        count(queue),
-        count(rate),
-        per_second(error_rate),
+        text_cell(&backend.name),
+        text_cell(format_states(&backend.states)),
+        text_cell(format!("{} of {}", backend.up, backend.total)),
+        count_cell(sessions),
+        count_cell(queue),
+        count_cell(rate),
+        rate_cell(error_rate),
     ];
-    let tone = match tone(&backend.states) {
+    let tone = match state_tone(&backend.states) {
         Tone::Good if backend.up < backend.total => Tone::Warning,
         tone => tone,
     };
@@ -298,30 +298,30 @@ fn server_row(server: &Server, error_rate: Option<f64>, subject: Subject) -> Row
         rate,
         ..
     } = server.traffic;
-    let state = state_words(&server.states);
+    let state = format_states(&server.states);
     let state = if server.backup {
         format!("{state} (backup)")
     } else {
         state
     };
     let cells = vec![
-        words(subject.to_string()),
-        words(state),
-        count(sessions),
-        count(queue),
-        count(rate),
-        per_second(error_rate),
-        words(&server.check),
+        text_cell(subject.to_string()),
+        text_cell(state),
+        count_cell(sessions),
+        count_cell(queue),
+        count_cell(rate),
+        rate_cell(error_rate),
+        text_cell(&server.check),
     ];
     Row {
         subject,
         cells,
-        tone: tone(&server.states),
+        tone: state_tone(&server.states),
     }
 }
 
 /// Returns `Good` if all nodes report `UP` or `OPEN`, `Bad` if any reports `DOWN`, and otherwise `Warning`.
-fn tone(states: &BTreeMap<String, u64>) -> Tone {
+fn state_tone(states: &BTreeMap<String, u64>) -> Tone {
     if states.keys().any(|state| state.starts_with("DOWN")) {
         Tone::Bad
     } else if states.keys().all(|state| state == "UP" || state == "OPEN") {
@@ -339,7 +339,7 @@ mod tests {
     fn narrow_terminals_hide_columns_by_rank() {
         let titles = |width| -> Vec<_> {
             let view = View::Servers;
-            let visible = view.fitting(width).into_iter();
+            let visible = view.visible_columns(width).into_iter();
             visible
                 .map(|position| view.columns()[position].title)
                 .collect()

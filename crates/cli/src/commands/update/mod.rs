@@ -7,7 +7,7 @@ use std::path::Path;
 use std::time::Duration;
 
 use hafleet_aws::{EC2_DISABLED, Ec2Settings, StaticKey};
-use hafleet_gateways::update::{Kind, Outcome, Process, Settings, Template, Update, UpdateError};
+use hafleet_gateways::update::{UpdateErrorKind, Outcome, ProcessChange, Settings, Template, Updater, UpdateError};
 use tokio::signal::unix::{SignalKind, signal};
 
 pub(crate) use args::UpdateArgs;
@@ -36,7 +36,7 @@ pub(crate) async fn run(
     let connect_ec2 = crate::FEATURES
         .ec2
         .ok_or_else(|| Failure::invalid(format!("`update` needs EC2, but {EC2_DISABLED}")))?;
-    let update = Update::new(Settings {
+    let update = Updater::new(Settings {
         security_groups: args.security_group.clone(),
         regions: args.region.clone(),
         config: output.unwrap_or(Path::new(DEFAULT_OUTPUT)).to_owned(),
@@ -46,7 +46,7 @@ pub(crate) async fn run(
         allow_empty: args.allow_empty,
         delay: Duration::from_secs(args.delay.into()),
         ec2: connect_ec2(Ec2Settings {
-            key: key(args),
+            key: static_key(args),
             lifecycle: args.leave_out_standby,
             ..Ec2Settings::default()
         }),
@@ -56,15 +56,15 @@ pub(crate) async fn run(
     let seconds = args.sleep.filter(|seconds| *seconds > 0);
     let sleep_interval = seconds.map(|seconds| Duration::from_secs(seconds.into()));
     let Some(interval) = args.interval.or(sleep_interval) else {
-        let outcome = once(args, &update).await?;
-        return print(&outcome, printer);
+        let outcome = update_once(args, &update).await?;
+        return print_outcome(&outcome, printer);
     };
     let mut sigterm = signal(SignalKind::terminate()).map_err(anyhow::Error::from)?;
     loop {
         // Signals are handled only between updates, so that no update is left half done.
-        match once(args, &update).await {
-            Ok(outcome) => print(&outcome, printer)?,
-            Err(failure) => printer.failure(&failure),
+        match update_once(args, &update).await {
+            Ok(outcome) => print_outcome(&outcome, printer)?,
+            Err(failure) => printer.print_failure(&failure),
         }
         let delay = interval.mul_f64(rand::random_range(0.9..=1.1));
         tokio::select! {
@@ -75,17 +75,17 @@ pub(crate) async fn run(
     }
 }
 
-async fn once(args: &UpdateArgs, update: &Update) -> Result<Outcome, Failure> {
+async fn update_once(args: &UpdateArgs, update: &Updater) -> Result<Outcome, Failure> {
     // Read the template on every run, because it may have been edited.
     let template = match &args.template {
         Some(file) => Template::new(file, read_text(file)?),
         None => Template::built_in(),
     };
-    Ok(update.once(&template).await?)
+    Ok(update.run_once(&template).await?)
 }
 
 /// Returns the access key from the command line, if any, and warns that it is exposed.
-fn key(args: &UpdateArgs) -> Option<StaticKey> {
+fn static_key(args: &UpdateArgs) -> Option<StaticKey> {
     let (id, secret) = args.access_key.clone().zip(args.secret_key.clone())?;
     note(
         "hafleet: all local users can see the secret key on the command line; use an instance role \
@@ -100,25 +100,25 @@ fn key(args: &UpdateArgs) -> Option<StaticKey> {
 impl From<UpdateError> for Failure {
     fn from(error: UpdateError) -> Self {
         let exit = match error.kind {
-            Kind::Invalid => Exit::Invalid,
-            Kind::Refused => Exit::Refused,
-            Kind::Unreachable => Exit::Unreachable,
-            Kind::Failed => Exit::Failed,
+            UpdateErrorKind::Invalid => Exit::Invalid,
+            UpdateErrorKind::Rejected => Exit::Refused,
+            UpdateErrorKind::Unreachable => Exit::Unreachable,
+            UpdateErrorKind::Failed => Exit::Failed,
         };
         Self::new(exit, error)
     }
 }
 
 /// Prints the outcome. Text output is empty if nothing changed, because cron mails any output.
-fn print(outcome: &Outcome, printer: Printer) -> Result<(), Failure> {
-    if !printer.is_for_people() {
-        return printer.answer(outcome, |_| String::new());
+fn print_outcome(outcome: &Outcome, printer: Printer) -> Result<(), Failure> {
+    if !printer.is_human_readable() {
+        return printer.print(outcome, |_| String::new());
     }
     let action = match outcome.process {
-        Process::Kept if !outcome.changed => return Ok(()),
-        Process::Kept => "HAProxy is already up to date".to_owned(),
-        Process::Started { pid } => format!("HAProxy started (PID {pid})"),
-        Process::Reloaded { pid } => format!("HAProxy reloaded (PID {pid})"),
+        ProcessChange::Kept if !outcome.changed => return Ok(()),
+        ProcessChange::Kept => "HAProxy is already up to date".to_owned(),
+        ProcessChange::Started { pid } => format!("HAProxy started (PID {pid})"),
+        ProcessChange::Reloaded { pid } => format!("HAProxy reloaded (PID {pid})"),
     };
     let config = outcome.config.display();
     line(&format!(

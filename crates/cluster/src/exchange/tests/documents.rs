@@ -2,11 +2,11 @@
 
 use std::time::Duration;
 
-use hafleet_identity::{Expected, IssueRequest, connect};
+use hafleet_identity::{ExpectedPeer, IssueRequest, connect};
 use hafleet_model::{Digest, DocumentKind};
 use tonic::Code;
 
-use super::{Scene, as_leader_of, credentials, node, write};
+use super::{TestNode, heads_request, credentials, node, forced_write};
 use crate::exchange::client::peer_client;
 use crate::exchange::wire;
 use crate::{WriteRequest, proto};
@@ -44,7 +44,7 @@ fn push(term: u64, document: proto::Document) -> proto::StoreDocumentRequest {
 
 #[tokio::test]
 async fn invalid_pushes_are_rejected() {
-    let fixture = Scene::new().await;
+    let fixture = TestNode::new().await;
     let mut peer = fixture.peer().await;
     let without_header = proto::Document {
         header: None,
@@ -78,22 +78,22 @@ async fn invalid_pushes_are_rejected() {
         term += 100;
     };
     assert_eq!(status.code(), Code::InvalidArgument, "{status:?}");
-    let status = peer.heads(as_leader_of(u64::MAX)).await.unwrap_err();
+    let status = peer.heads(heads_request(u64::MAX)).await.unwrap_err();
     assert_eq!(status.code(), Code::InvalidArgument);
-    fixture.is_well().await;
+    fixture.assert_healthy().await;
 }
 
 #[tokio::test]
 async fn stale_terms_are_rejected() {
-    let fixture = Scene::new().await;
+    let fixture = TestNode::new().await;
     let mut peer = fixture.peer().await;
-    peer.heads(as_leader_of(9)).await.unwrap();
+    peer.heads(heads_request(9)).await.unwrap();
     let status = peer
         .store_document(push(8, document(8, 1, "one")))
         .await
         .unwrap_err();
     assert_eq!(status.code(), Code::FailedPrecondition);
-    let status = peer.heads(as_leader_of(8)).await.unwrap_err();
+    let status = peer.heads(heads_request(8)).await.unwrap_err();
     assert_eq!(status.code(), Code::FailedPrecondition);
     // After its election delay, the node claims the next term. On a busy machine that can happen before this fake
     // leader has stored anything.
@@ -103,10 +103,10 @@ async fn stale_terms_are_rejected() {
         match stored.await {
             Ok(reply) => {
                 assert_eq!(reply.into_inner().outcome(), proto::Outcome::Stored);
-                let heads = peer.heads(as_leader_of(term + 100)).await;
+                let heads = peer.heads(heads_request(term + 100)).await;
                 break heads.unwrap().into_inner().heads;
             }
-            Err(status) => term = wire::refused_for(&status).unwrap().0 + 100,
+            Err(status) => term = wire::later_term_of(&status).unwrap().0 + 100,
         }
     };
     assert_eq!(heads[0].stamp.as_ref().unwrap().term, term);
@@ -118,19 +118,19 @@ async fn stale_terms_are_rejected() {
     assert_eq!(fetched.document.unwrap().body, "one");
     // The node then leads in a term above the promised one.
     fixture
-        .until(|view| view.leadership.is_leader() && view.leadership.term.0 > term + 100)
+        .wait_for_view(|view| view.leadership.is_leader() && view.leadership.term.0 > term + 100)
         .await;
 }
 
 /// An older agent could not parse a response that lists an unknown document kind, and would be unable to write.
 #[tokio::test]
 async fn heads_lists_only_kinds_known_to_the_caller() {
-    let fixture = Scene::new().await;
-    fixture.until(|view| view.leadership.is_leader()).await;
+    let fixture = TestNode::new().await;
+    fixture.wait_for_view(|view| view.leadership.is_leader()).await;
     for kind in [DocumentKind::Spec, DocumentKind::Blocks] {
         let request = WriteRequest {
             kind,
-            ..write("one")
+            ..forced_write("one")
         };
         fixture.cluster.write(request).await.unwrap();
     }
@@ -153,10 +153,10 @@ async fn heads_lists_only_kinds_known_to_the_caller() {
 
 #[tokio::test]
 async fn promises_and_pushes_require_the_revocation_check() {
-    let fixture = Scene::new().await;
+    let fixture = TestNode::new().await;
     fixture.cluster.revocation_check().begin();
     let mut peer = fixture.peer().await;
-    let heads = peer.heads(as_leader_of(900)).await;
+    let heads = peer.heads(heads_request(900)).await;
     let stored = peer
         .store_document(push(900, document(900, 1, "one")))
         .await;
@@ -180,45 +180,45 @@ async fn promises_and_pushes_require_the_revocation_check() {
 
 #[tokio::test]
 async fn leader_learns_a_higher_term_from_a_follower() {
-    let leader = Scene::new().await;
-    leader.until(|view| view.leadership.is_leader()).await;
+    let leader = TestNode::new().await;
+    leader.wait_for_view(|view| view.leadership.is_leader()).await;
     let follower = leader.join("you").await;
     follower
-        .until(|view| view.leadership.leader == Some(node("me")))
+        .wait_for_view(|view| view.leadership.leader == Some(node("me")))
         .await;
-    leader.until(|view| view.live_count() == 2).await;
+    leader.wait_for_view(|view| view.live_count() == 2).await;
     // A candidate obtained only the follower's promise for term 50, and then disappeared.
     let candidate = credentials(
-        &leader.authority,
+        &leader.ca,
         &IssueRequest::node(node("gone"), Vec::new()),
     );
-    let connection = connect(&candidate, &follower.address.to_string(), Expected::AnyNode)
+    let connection = connect(&candidate, &follower.address.to_string(), ExpectedPeer::AnyNode)
         .await
         .unwrap();
     peer_client(connection.channel)
-        .heads(as_leader_of(50))
+        .heads(heads_request(50))
         .await
         .unwrap();
 
     // No other node leads, so the write waits for the leader to claim a higher term.
-    let receipt = leader.cluster.write(write("x")).await.unwrap();
+    let receipt = leader.cluster.write(forced_write("x")).await.unwrap();
     assert!(receipt.header.stamp.revision.term.0 > 50, "{receipt:?}");
     assert_eq!(receipt.stored_by.len(), 2);
 }
 
 #[tokio::test]
 async fn write_waits_for_a_starting_node_needed_for_quorum() {
-    let leader = Scene::new().await;
-    leader.until(|view| view.leadership.is_leader()).await;
+    let leader = TestNode::new().await;
+    leader.wait_for_view(|view| view.leadership.is_leader()).await;
     let follower = leader.join("you").await;
     // On a busy machine the leader may have stalled, and resumes only after refreshing its view.
     leader
-        .until(|view| view.live_count() == 2 && view.leadership.is_leader())
+        .wait_for_view(|view| view.live_count() == 2 && view.leadership.is_leader())
         .await;
     follower.cluster.revocation_check().begin();
     let request = WriteRequest {
         force: false,
-        ..write("x")
+        ..forced_write("x")
     };
     let (written, ()) = tokio::join!(leader.cluster.write(request), async {
         tokio::time::sleep(Duration::from_millis(300)).await;

@@ -3,8 +3,8 @@
 use std::collections::HashMap;
 use std::sync::Arc;
 
-use hafleet_acme::{AcmeError, Issuer, Kind};
-use hafleet_identity::WebTrust;
+use hafleet_acme::{AcmeError, CaClient, AcmeErrorKind};
+use hafleet_identity::ExternalTrust;
 use hafleet_model::secrets::AcmeAccount;
 use hafleet_model::spec::{AcmeDirectory, LoadedSpec};
 use jiff::Timestamp;
@@ -12,39 +12,39 @@ use parking_lot::Mutex;
 
 /// State that outlives a round of the controller. It is reset when the term or the account key changes.
 #[derive(Default)]
-pub(super) struct Known {
+pub(super) struct CaCache {
     /// Open clients by directory URL.
-    open: tokio::sync::Mutex<HashMap<String, Issuer>>,
+    clients: tokio::sync::Mutex<HashMap<String, CaClient>>,
     /// The last error by directory URL and certificate name. CAs apply rate limits per name.
-    resting: Mutex<HashMap<(String, String), AcmeError>>,
+    last_errors: Mutex<HashMap<(String, String), AcmeError>>,
 }
 
-impl Known {
+impl CaCache {
     /// Clears the errors by which CAs paused issuance of `name`. A user who requests a renewal may have lifted the
     /// pause.
-    pub(super) fn forget_pause(&self, name: &str) {
-        let mut last_errors = self.resting.lock();
+    pub(super) fn clear_pause(&self, name: &str) {
+        let mut last_errors = self.last_errors.lock();
         last_errors.retain(|(_, certificate), error| certificate != name || error.link.is_none());
     }
 }
 
 /// Opens ACME clients for one version of the spec and of the fleet's account.
 #[derive(Clone)]
-pub(super) struct Issuers {
+pub(super) struct CaClients {
     pub(super) account: Arc<AcmeAccount>,
     /// The spec's trusted root certificates in PEM, by file name.
-    authorities: Arc<HashMap<String, Arc<str>>>,
-    known: Arc<Known>,
+    trust_roots: Arc<HashMap<String, Arc<str>>>,
+    cache: Arc<CaCache>,
 }
 
-impl Issuers {
-    pub(super) fn new(account: &AcmeAccount, loaded: &LoadedSpec, cache: &Arc<Known>) -> Self {
-        let files = loaded.spec.files_of_issuers().into_iter();
+impl CaClients {
+    pub(super) fn new(account: &AcmeAccount, loaded: &LoadedSpec, cache: &Arc<CaCache>) -> Self {
+        let files = loaded.spec.acme_ca_files().into_iter();
         let texts = files.filter_map(|(name, file)| Some((name, Arc::clone(file.text()?))));
         Self {
             account: Arc::new(account.clone()),
-            authorities: Arc::new(texts.collect()),
-            known: Arc::clone(cache),
+            trust_roots: Arc::new(texts.collect()),
+            cache: Arc::clone(cache),
         }
     }
 
@@ -54,39 +54,39 @@ impl Issuers {
         &self,
         config: Option<&AcmeDirectory>,
         directory: &str,
-    ) -> Result<Issuer, AcmeError> {
-        let mut clients = self.known.open.lock().await;
+    ) -> Result<CaClient, AcmeError> {
+        let mut clients = self.cache.clients.lock().await;
         if let Some(client) = clients.get(directory) {
             return Ok(client.clone());
         }
         let trust = match config.and_then(AcmeDirectory::ca) {
-            None => WebTrust::load(None),
+            None => ExternalTrust::load(None),
             Some(file) => {
-                let text = self.authorities.get(file);
-                WebTrust::of(text.map_or("", |text| text), file)
+                let text = self.trust_roots.get(file);
+                ExternalTrust::from_pem(text.map_or("", |text| text), file)
             }
         };
-        let trust = trust.map_err(|error| AcmeError::new(Kind::Own, error.to_string()))?;
+        let trust = trust.map_err(|error| AcmeError::new(AcmeErrorKind::Local, error.to_string()))?;
         let contact = config.and_then(AcmeDirectory::contact);
-        let client = Issuer::open(directory, &trust, &self.account, contact).await?;
+        let client = CaClient::connect(directory, &trust, &self.account, contact).await?;
         clients.insert(directory.to_owned(), client.clone());
         Ok(client)
     }
 
     /// Returns the CA's last error for the certificate `name`, if its retry time is still in the future.
-    pub(super) fn rest(&self, directory: &str, name: &str) -> Option<AcmeError> {
-        let last_errors = self.known.resting.lock();
+    pub(super) fn active_backoff(&self, directory: &str, name: &str) -> Option<AcmeError> {
+        let last_errors = self.cache.last_errors.lock();
         let error = last_errors.get(&(directory.to_owned(), name.to_owned()))?;
         (error.retry_after > Some(Timestamp::now())).then(|| error.clone())
     }
 
-    pub(super) fn said(&self, directory: &str, name: &str, error: &AcmeError) {
+    pub(super) fn record_error(&self, directory: &str, name: &str, error: &AcmeError) {
         let key = (directory.to_owned(), name.to_owned());
-        self.known.resting.lock().insert(key, error.clone());
+        self.cache.last_errors.lock().insert(key, error.clone());
     }
 
     /// Drops the cached client, so that the next use registers the account again in case the CA has deleted it.
-    pub(super) async fn forget(&self, directory: &str) {
-        self.known.open.lock().await.remove(directory);
+    pub(super) async fn evict(&self, directory: &str) {
+        self.cache.clients.lock().await.remove(directory);
     }
 }

@@ -5,31 +5,31 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use hafleet_cluster::{Cluster, View};
-use hafleet_dns::Zones;
-use hafleet_dns::challenge::Owner;
+use hafleet_dns::ZoneLookup;
+use hafleet_dns::challenge::ChallengeOwner;
 use hafleet_identity::Credentials;
-use hafleet_kit::occupy;
-use hafleet_model::report::MachineTrouble;
+use hafleet_kit::block_in_place;
+use hafleet_model::report::NodeCondition;
 use hafleet_model::secrets::CertificateName;
 use hafleet_model::spec::{CertificateOrder, LoadedSpec};
-use hafleet_model::{Document, DocumentKind, Spec, Stamp, Term, with_causes};
-use hafleet_state::{LeaderTask, Outcome, Pace, watch_for};
+use hafleet_model::{Document, DocumentKind, Spec, RevisionId, Term, with_causes};
+use hafleet_state::{LeaderTask, Outcome, Schedule, watch_for};
 use jiff::Timestamp;
 use tokio::sync::watch;
 
-use super::progress::Lack;
-use super::requests::{AcmeHandle, Request, Unordered};
-use super::status::list_of;
-use super::store::present;
+use super::progress::OrderProblem;
+use super::requests::{AcmeHandle, RenewRequest, RenewError};
+use super::status::order_statuses;
+use super::store::stored_certificates;
 use super::term_state::TermState;
 use super::zones::ChallengeZones;
 use crate::certificates::writer::CertificateWriter;
 use crate::conditions::{ConditionReporter, with_reasons};
 
 /// Changes wake the loop immediately. The interval only serves to start renewals and retries that have become due.
-pub const PACE: Pace = Pace::every_ms(20_000).backoff_ms(1_000, 60_000);
+pub const SCHEDULE: Schedule = Schedule::every_ms(20_000).backoff_ms(1_000, 60_000);
 
-const CONDITIONS: &[MachineTrouble] = &[MachineTrouble::Uncertified, MachineTrouble::Unrenewed];
+const CONDITIONS: &[NodeCondition] = &[NodeCondition::Uncertified, NodeCondition::Unrenewed];
 
 /// The delay before a failed confirmation of the term is repeated.
 const CONFIRM_RETRY: Duration = Duration::from_millis(500);
@@ -41,17 +41,17 @@ pub struct AcmeController {
     cluster: Cluster,
     pub(super) writer: CertificateWriter,
     handle: AcmeHandle,
-    zones: Arc<dyn Zones>,
-    owner: Owner,
+    zones: Arc<dyn ZoneLookup>,
+    owner: ChallengeOwner,
     view: watch::Receiver<Arc<View>>,
     spec: watch::Receiver<Option<Arc<Document>>>,
     secrets: watch::Receiver<Option<Arc<Document>>>,
     /// Whether there was a quorum in the last round.
-    had_majority: bool,
+    had_quorum: bool,
     /// The last term of this node that a quorum confirmed.
     confirmed: Option<Term>,
-    lead: Option<TermState>,
-    troubles: ConditionReporter,
+    term_state: Option<TermState>,
+    conditions: ConditionReporter,
 }
 
 impl AcmeController {
@@ -60,33 +60,33 @@ impl AcmeController {
         writer: CertificateWriter,
         handle: AcmeHandle,
         credentials: &Credentials,
-        zones: Arc<dyn Zones>,
+        zones: Arc<dyn ZoneLookup>,
     ) -> Self {
         let cluster = writer.fleet.cluster.clone();
         Self {
             author: credentials.identity().principal.to_string(),
             handle,
             zones,
-            owner: Owner {
+            owner: ChallengeOwner {
                 fleet: writer.fleet.name.clone(),
-                authorities: credentials.authority_marks(),
+                ca_fingerprints: credentials.root_ca_fingerprints(),
             },
             view: cluster.view(),
             spec: cluster.document(DocumentKind::Spec),
             secrets: cluster.document(DocumentKind::Secrets),
-            had_majority: false,
+            had_quorum: false,
             confirmed: None,
-            lead: None,
-            troubles: ConditionReporter::new(&cluster, CONDITIONS),
+            term_state: None,
+            conditions: ConditionReporter::new(&cluster, CONDITIONS),
             cluster,
             writer,
         }
     }
 
-    async fn work(&mut self, state: &mut TermState, loaded: &LoadedSpec, spec_id: Stamp) -> Outcome {
+    async fn run_round(&mut self, state: &mut TermState, loaded: &LoadedSpec, spec_id: RevisionId) -> Outcome {
         let orders = &loaded.spec.certificates;
         let now = Timestamp::now();
-        let secrets = match self.writer.fleet.secrets.open() {
+        let secrets = match self.writer.fleet.secrets.decrypt_newest() {
             Ok(secrets) => secrets,
             Err(error) => return Outcome::Failed(with_causes(&error)),
         };
@@ -94,56 +94,56 @@ impl AcmeController {
             .secrets
             .borrow()
             .as_ref()
-            .map(|document| document.stamp());
-        if state.present_of != Some((secrets_id, spec_id)) {
-            state.present = occupy(|| present(orders, &secrets));
-            state.present_of = Some((secrets_id, spec_id));
+            .map(|document| document.revision_id());
+        if state.stored_revisions != Some((secrets_id, spec_id)) {
+            state.stored = block_in_place(|| stored_certificates(orders, &secrets));
+            state.stored_revisions = Some((secrets_id, spec_id));
         }
-        state.take_ended(now);
-        for request in self.handle.take() {
-            self.serve(state, orders, request).await;
+        state.collect_results(now);
+        for request in self.handle.take_requests() {
+            self.handle_request(state, orders, request).await;
         }
         if secrets.acme().is_none() && !orders.is_empty() {
             // The write triggers the next round.
-            return self.make_account().await;
+            return self.create_account().await;
         }
-        state.begin(loaded, &secrets, &self.cluster, now);
-        let stored = match state.is_to_store(now) {
-            true => self.store(state).await,
+        state.start_due_tasks(loaded, &secrets, &self.cluster, now);
+        let stored = match state.should_store(now) {
+            true => self.store_results(state).await,
             false => Ok(()),
         };
         self.handle
-            .show(Some(list_of(orders, state, secrets.acme(), now)));
-        self.tell(state, loaded, now);
+            .set_status(Some(order_statuses(orders, state, secrets.acme(), now)));
+        self.report_conditions(state, loaded, now);
         match stored {
             Err(error) => Outcome::Failed(format!("cannot store a certificate yet: {error}")),
-            Ok(()) if orders.is_empty() => Outcome::Inert("the spec orders no certificates"),
+            Ok(()) if orders.is_empty() => Outcome::Idle("the spec orders no certificates"),
             Ok(()) => Outcome::Done,
         }
     }
 
     /// Handles a user's request for an immediate renewal.
-    async fn serve(&self, state: &mut TermState, orders: &[CertificateOrder], request: Request) {
-        let Request {
+    async fn handle_request(&self, state: &mut TermState, orders: &[CertificateOrder], request: RenewRequest) {
+        let RenewRequest {
             names,
-            revokes: revoke,
+            revoke,
             author,
             reply,
         } = request;
         let is_ordered = |name: &&String| orders.iter().any(|order| order.name() == **name);
         let result = match names.iter().find(|name| !is_ordered(name)) {
-            Some(unknown) => Err(Unordered::Unknown(unknown.clone())),
+            Some(unknown) => Err(RenewError::UnknownCertificate(unknown.clone())),
             // Store the request before the order starts. Otherwise the stored flag could trigger a second order for the
             // same request.
-            None => self.want(&names, revoke, author).await,
+            None => self.store_renewal_request(&names, revoke, author).await,
         };
         if result.is_ok() {
             for name in names
                 .iter()
                 .filter_map(|name| CertificateName::new(name).ok())
             {
-                state.known.forget_pause(name.as_str());
-                state.progress.entry(name).or_default().ask();
+                state.ca_cache.clear_pause(name.as_str());
+                state.progress.entry(name).or_default().request_renewal();
             }
         }
         // The caller may have stopped waiting.
@@ -151,26 +151,26 @@ impl AcmeController {
     }
 
     /// Reports overdue renewals, and missing certificates that the spec references, as conditions of this node.
-    fn tell(&mut self, state: &TermState, loaded: &LoadedSpec, now: Timestamp) {
+    fn report_conditions(&mut self, state: &TermState, loaded: &LoadedSpec, now: Timestamp) {
         let (mut missing, mut overdue) = (Vec::new(), Vec::new());
         for (name, progress) in &state.progress {
-            let reason = progress.words.as_deref().unwrap_or_default();
+            let reason = progress.last_error.as_deref().unwrap_or_default();
             let entry = (name.as_str(), reason);
-            match progress.lack(state.present.get(name), now) {
-                Some(Lack::Missing) if is_named(&loaded.spec, name) => missing.push(entry),
-                Some(Lack::Late) => overdue.push(entry),
-                Some(Lack::Missing) | None => {}
+            match progress.problem(state.stored.get(name), now) {
+                Some(OrderProblem::Missing) if is_referenced(&loaded.spec, name) => missing.push(entry),
+                Some(OrderProblem::Overdue) => overdue.push(entry),
+                Some(OrderProblem::Missing) | None => {}
             }
         }
-        self.troubles.tell(&with_reasons([
-            (MachineTrouble::Uncertified, &missing[..]),
-            (MachineTrouble::Unrenewed, &overdue[..]),
+        self.conditions.update(&with_reasons([
+            (NodeCondition::Uncertified, &missing[..]),
+            (NodeCondition::Unrenewed, &overdue[..]),
         ]));
     }
 }
 
 /// Returns whether a bind, a raw section or the template of `spec` references the certificate.
-fn is_named(spec: &Spec, name: &CertificateName) -> bool {
+fn is_referenced(spec: &Spec, name: &CertificateName) -> bool {
     let binds = spec.frontends.iter().flat_map(|frontend| &frontend.binds);
     let tls = binds.filter_map(|bind| bind.tls.as_ref());
     let mut references = tls.flat_map(|tls| &tls.certificates);
@@ -184,21 +184,21 @@ impl LeaderTask for AcmeController {
     const NAME: &'static str = "certificates";
 
     async fn changed(&mut self) {
-        let had_quorum = self.had_majority;
+        let had_quorum = self.had_quorum;
         let task_finished = async {
-            let Some(state) = &mut self.lead else {
+            let Some(state) = &mut self.term_state else {
                 return std::future::pending().await;
             };
             match state.running.join_next().await {
                 // A panic in a task terminates the agent, so join errors need no handling.
-                Some(Ok(result)) => state.ended.push(result),
+                Some(Ok(result)) => state.finished.push(result),
                 Some(Err(_)) | None => std::future::pending().await,
             }
         };
         tokio::select! {
-            () = watch_for(&mut self.view, |view| view.has_majority() != had_quorum) => {}
+            () = watch_for(&mut self.view, |view| view.has_quorum() != had_quorum) => {}
             () = task_finished => {}
-            () = self.handle.asked() => {}
+            () = self.handle.notified() => {}
             Ok(()) = self.spec.changed() => {}
             Ok(()) = self.secrets.changed() => {}
             else => std::future::pending().await,
@@ -208,28 +208,28 @@ impl LeaderTask for AcmeController {
     fn observe(&mut self, view: &View) {
         self.secrets.mark_unchanged();
         self.spec.mark_unchanged();
-        self.had_majority = view.has_majority();
+        self.had_quorum = view.has_quorum();
     }
 
-    fn obstacle(&self, view: &View) -> Option<&'static str> {
-        (!view.has_majority()).then_some("no quorum to store certificates")
+    fn step_down_reason(&self, view: &View) -> Option<&'static str> {
+        (!view.has_quorum()).then_some("no quorum to store certificates")
     }
 
     async fn lead(&mut self, term: Term, _: &View) -> Outcome {
         let Some(document) = self.writer.fleet.specs.document() else {
             self.step_down();
-            return Outcome::Inert("the fleet has no spec");
+            return Outcome::Idle("the fleet has no spec");
         };
         let loaded = match self.writer.fleet.specs.read(&document) {
             Ok(loaded) => loaded,
             Err(error) => return Outcome::Failed(error.to_string()),
         };
-        let state = self.lead.take().filter(|state| state.term == term);
+        let state = self.term_state.take().filter(|state| state.term == term);
         // The first round of a term deletes the challenge records of earlier leaders (invariant I21).
         let needs_quorum = !loaded.spec.certificates.is_empty();
         if needs_quorum && self.confirmed != Some(term) {
             if !self.cluster.confirm_term(term).await {
-                return Outcome::later(CONFIRM_RETRY, "a quorum has not confirmed the term yet");
+                return Outcome::defer(CONFIRM_RETRY, "a quorum has not confirmed the term yet");
             }
             self.confirmed = Some(term);
         }
@@ -237,14 +237,14 @@ impl LeaderTask for AcmeController {
             let zones = ChallengeZones::new(Arc::clone(&self.zones), self.owner.clone());
             TermState::new(term, zones)
         });
-        let outcome = self.work(&mut state, &loaded, document.stamp()).await;
-        self.lead = Some(state);
+        let outcome = self.run_round(&mut state, &loaded, document.revision_id()).await;
+        self.term_state = Some(state);
         outcome
     }
 
     fn step_down(&mut self) {
-        self.lead = None;
-        self.troubles.tell(&BTreeMap::new());
+        self.term_state = None;
+        self.conditions.update(&BTreeMap::new());
         self.handle.close();
     }
 }

@@ -4,18 +4,18 @@
 
 use std::collections::BTreeMap;
 
-use hafleet_acme::{AcmeError, due};
+use hafleet_acme::{AcmeError, renewal_schedule};
 use hafleet_model::secrets::AcmeAccount;
 use hafleet_model::spec::{AcmeDirectory, CertificateOrder};
 use jiff::{SignedDuration, Timestamp};
 
-use super::ca_clients::Issuers;
+use super::ca_clients::CaClients;
 
 /// The certificate lifetime from which the retry backoff is computed.
-const LIFE: SignedDuration = SignedDuration::from_hours(64 * 24);
+const BACKOFF_LIFETIME: SignedDuration = SignedDuration::from_hours(64 * 24);
 
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
-pub(super) enum Chore {
+pub(super) enum MaintenanceJob {
     /// Rolls over the account key at the CA with this directory URL.
     ChangeKey(String),
     /// Revokes the certificate with this SHA-256 fingerprint.
@@ -23,29 +23,29 @@ pub(super) enum Chore {
 }
 
 #[derive(Debug, Default)]
-struct Attempt {
+struct JobState {
     is_running: bool,
     is_done: bool,
     failures: u32,
     /// The earliest time of the next attempt.
-    next: Option<Timestamp>,
-    words: String,
+    retry_at: Option<Timestamp>,
+    last_error: String,
 }
 
 /// The pending maintenance jobs and their retry state.
 #[derive(Debug, Default)]
-pub(super) struct Chores(BTreeMap<Chore, Attempt>);
+pub(super) struct MaintenanceQueue(BTreeMap<MaintenanceJob, JobState>);
 
-impl Chores {
+impl MaintenanceQueue {
     /// Updates the queue to match the jobs recorded in `account`. An expired certificate needs no revocation.
-    pub(super) fn follow(&mut self, account: &AcmeAccount, now: Timestamp) {
-        let issuers = account.issuers.iter();
+    pub(super) fn sync_with(&mut self, account: &AcmeAccount, now: Timestamp) {
+        let issuers = account.registrations.iter();
         let with_former_key = issuers.filter(|(_, issuer)| issuer.former_key.is_some());
-        let rollovers = with_former_key.map(|(directory, _)| (Chore::ChangeKey(directory.clone()), false));
+        let rollovers = with_former_key.map(|(directory, _)| (MaintenanceJob::ChangeKey(directory.clone()), false));
         let replaced = account.to_revoke.iter();
         let revocations = replaced.map(|(sha256, replaced)| {
             let has_expired = replaced.until <= now.as_second();
-            (Chore::Revoke(sha256.clone()), has_expired)
+            (MaintenanceJob::Revoke(sha256.clone()), has_expired)
         });
         let pending: BTreeMap<_, _> = rollovers.chain(revocations).collect();
         self.0.retain(|job, _| pending.contains_key(job));
@@ -55,9 +55,9 @@ impl Chores {
     }
 
     /// Returns a job that is due, and marks it as running.
-    pub(super) fn begin(&mut self, now: Timestamp) -> Option<Chore> {
+    pub(super) fn start_next(&mut self, now: Timestamp) -> Option<MaintenanceJob> {
         let mut due = self.0.iter_mut().filter(|(_, state)| {
-            let is_due = state.next.is_none_or(|next| next <= now);
+            let is_due = state.retry_at.is_none_or(|next| next <= now);
             is_due && !state.is_running && !state.is_done
         });
         let (job, state) = due.next()?;
@@ -65,7 +65,7 @@ impl Chores {
         Some(job.clone())
     }
 
-    pub(super) fn ended(&mut self, chore: &Chore, result: Result<(), AcmeError>, now: Timestamp) {
+    pub(super) fn record_result(&mut self, chore: &MaintenanceJob, result: Result<(), AcmeError>, now: Timestamp) {
         let Some(state) = self.0.get_mut(chore) else {
             return;
         };
@@ -75,31 +75,31 @@ impl Chores {
             Err(error) => {
                 tracing::warn!(?chore, %error, "ACME revocation or key rollover failed; will retry");
                 state.failures = state.failures.saturating_add(1);
-                let next = now + due::pause(state.failures, LIFE);
-                state.next = Some(error.retry_after.map_or(next, |at| at.max(next)));
-                state.words = error.words;
+                let next = now + renewal_schedule::retry_delay(state.failures, BACKOFF_LIFETIME);
+                state.retry_at = Some(error.retry_after.map_or(next, |at| at.max(next)));
+                state.last_error = error.message;
             }
         }
     }
 
     /// Returns the completed jobs, which can be removed from the secrets.
-    pub(super) fn done(&self) -> Vec<Chore> {
+    pub(super) fn completed(&self) -> Vec<MaintenanceJob> {
         let done = self.0.iter().filter(|(_, state)| state.is_done);
         done.map(|(job, _)| job.clone()).collect()
     }
 
     /// Returns the last error of the revocation of the certificate `sha256`, or an empty string if it has not failed.
-    pub(super) fn words(&self, sha256: &str) -> &str {
-        let state = self.0.get(&Chore::Revoke(sha256.to_owned()));
-        state.map_or("", |state| &state.words)
+    pub(super) fn revocation_error(&self, sha256: &str) -> &str {
+        let state = self.0.get(&MaintenanceJob::Revoke(sha256.to_owned()));
+        state.map_or("", |state| &state.last_error)
     }
 }
 
-impl Chore {
+impl MaintenanceJob {
     /// Runs the job against its CA, using that CA's settings from `orders` if the spec still lists it.
     pub(super) async fn run(
         &self,
-        clients: &Issuers,
+        clients: &CaClients,
         orders: &[CertificateOrder],
     ) -> Result<(), AcmeError> {
         let to_revoke = match self {
@@ -127,10 +127,10 @@ impl Chore {
     }
 
     /// Removes the record of this job from `account`.
-    pub(super) fn forget(&self, account: &mut AcmeAccount) {
+    pub(super) fn remove_from(&self, account: &mut AcmeAccount) {
         match self {
             Self::ChangeKey(directory) => {
-                if let Some(issuer) = account.issuers.get_mut(directory) {
+                if let Some(issuer) = account.registrations.get_mut(directory) {
                     issuer.former_key = None;
                 }
             }

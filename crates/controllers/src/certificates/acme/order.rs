@@ -4,26 +4,26 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use hafleet_acme::sight::{self, Sight};
-use hafleet_acme::{AcmeError, Kind, Proof, Steps, Wanted, Window};
+use hafleet_acme::preflight::{self, PreflightOutcome};
+use hafleet_acme::{AcmeError, AcmeErrorKind, ChallengeRecord, OrderHooks, OrderRequest, RenewalWindow};
 use hafleet_cluster::Cluster;
-use hafleet_dns::challenge::Proofs;
+use hafleet_dns::challenge::ChallengeDigests;
 use hafleet_model::secrets::Confidential;
 use hafleet_model::spec::{AcmeDirectory, CertificateOrder, Challenge, DnsProvider};
-use hafleet_state::term_led;
+use hafleet_state::leader_term;
 use jiff::Timestamp;
 use parking_lot::Mutex;
 
-use super::ca_clients::Issuers;
-use super::progress::Manner;
-use super::zones::{ChallengeZones, by_name};
+use super::ca_clients::CaClients;
+use super::progress::OrderOptions;
+use super::zones::{ChallengeZones, records};
 
 /// The number of attempts of the HTTP-01 preflight check. HAProxy may need a moment to start responding to challenges.
-const LOOKS: u32 = 6;
-const BETWEEN_LOOKS: Duration = Duration::from_secs(1);
+const PREFLIGHT_ATTEMPTS: u32 = 6;
+const PREFLIGHT_INTERVAL: Duration = Duration::from_secs(1);
 
 #[derive(Debug, Clone)]
-pub(super) struct Made {
+pub(super) struct IssuedCertificate {
     pub(super) pem: Confidential,
     /// The directory URL of the CA that issued the certificate.
     pub(super) directory: String,
@@ -31,33 +31,33 @@ pub(super) struct Made {
     pub(super) account: String,
 }
 
-pub(super) enum Undone {
+pub(super) enum OrderError {
     /// No order was placed, because the names do not point to this fleet or CAA records forbid every CA.
-    Elsewhere(String),
+    Preflight(String),
     Failed(AcmeError),
 }
 
-pub(super) struct Job {
+pub(super) struct OrderJob {
     pub(super) order: CertificateOrder,
-    pub(super) manner: Manner,
+    pub(super) options: OrderOptions,
     /// The certificate to renew, and the directory URL of the CA that issued it.
-    pub(super) before: Option<(Confidential, String)>,
-    pub(super) issuers: Issuers,
+    pub(super) previous: Option<(Confidential, String)>,
+    pub(super) clients: CaClients,
     pub(super) zones: Arc<ChallengeZones>,
     /// The provider and zone for DNS-01 challenges, or `None` for HTTP-01.
     pub(super) zone: Option<(DnsProvider, String)>,
     /// The challenge records that this order has published.
-    pub(super) proofs: Mutex<Proofs>,
+    pub(super) records: Mutex<ChallengeDigests>,
     pub(super) cluster: Cluster,
 }
 
-impl Job {
-    pub(super) async fn run(self) -> Result<Made, Undone> {
-        if self.manner.looks && self.order.challenge() == Challenge::Http {
-            self.look().await.map_err(Undone::Elsewhere)?;
+impl OrderJob {
+    pub(super) async fn run(self) -> Result<IssuedCertificate, OrderError> {
+        if self.options.preflight && self.order.challenge() == Challenge::Http {
+            self.preflight().await.map_err(OrderError::Preflight)?;
         }
         let name = self.order.name();
-        let backoff_error = |issuer: &AcmeDirectory| self.issuers.rest(issuer.directory(), name);
+        let backoff_error = |issuer: &AcmeDirectory| self.clients.active_backoff(issuer.directory(), name);
         // If every CA has asked for a backoff, a user must have requested this order, so the backoff is ignored.
         let all_backing_off = self
             .order
@@ -70,65 +70,65 @@ impl Job {
                 failures.push((issuer.name(), error));
                 continue;
             }
-            match self.ask(issuer).await {
+            match self.order_from(issuer).await {
                 Ok(certificate) => return Ok(certificate),
                 // A failed challenge or a local error would recur with every other CA.
-                Err(error) if matches!(error.kind, Kind::Unproven | Kind::Own) => {
-                    return Err(Undone::Failed(error));
+                Err(error) if matches!(error.kind, AcmeErrorKind::ChallengeFailed | AcmeErrorKind::Local) => {
+                    return Err(OrderError::Failed(error));
                 }
                 Err(error) => {
                     tracing::warn!(certificate = name, issuer = issuer.name(), %error, "ACME CA did not issue the certificate");
-                    self.issuers.said(issuer.directory(), name, &error);
+                    self.clients.record_error(issuer.directory(), name, &error);
                     failures.push((issuer.name(), error));
                 }
             }
         }
-        Err(summed(failures))
+        Err(combine_failures(failures))
     }
 
     /// Queries the issuing CA for the current certificate's renewal window and the time of the next query.
-    pub(super) async fn window(self) -> Result<Option<(Window, Timestamp)>, AcmeError> {
-        let Some((pem, directory)) = &self.before else {
+    pub(super) async fn renewal_window(self) -> Result<Option<(RenewalWindow, Timestamp)>, AcmeError> {
+        let Some((pem, directory)) = &self.previous else {
             return Ok(None);
         };
         let mut issuers = self.order.issuers.iter();
         let issuer = issuers.find(|issuer| issuer.directory() == directory);
         let Some(config) = issuer else { return Ok(None) };
-        let client = self.issuers.open(Some(config), directory).await?;
-        client.window(pem.expose()).await
+        let client = self.clients.open(Some(config), directory).await?;
+        client.renewal_window(pem.expose()).await
     }
 
     /// Checks that the names point to this fleet, retrying briefly. Passes if the check is inconclusive.
-    async fn look(&self) -> Result<(), String> {
-        let (names, thumbprint) = (&self.order.names, &self.issuers.account.thumbprint);
-        let mut attempts_left = LOOKS;
+    async fn preflight(&self) -> Result<(), String> {
+        let (names, thumbprint) = (&self.order.names, &self.clients.account.thumbprint);
+        let mut attempts_left = PREFLIGHT_ATTEMPTS;
         loop {
             attempts_left -= 1;
-            match sight::look(names, thumbprint).await {
-                Sight::Ours => return Ok(()),
-                Sight::Closed if attempts_left == 0 => return Ok(()),
-                Sight::Elsewhere(reason) if attempts_left == 0 => return Err(reason),
-                Sight::Closed | Sight::Elsewhere(_) => tokio::time::sleep(BETWEEN_LOOKS).await,
+            match preflight::check(names, thumbprint).await {
+                PreflightOutcome::Passed => return Ok(()),
+                PreflightOutcome::PortClosed if attempts_left == 0 => return Ok(()),
+                PreflightOutcome::Failed(reason) if attempts_left == 0 => return Err(reason),
+                PreflightOutcome::PortClosed | PreflightOutcome::Failed(_) => tokio::time::sleep(PREFLIGHT_INTERVAL).await,
             }
         }
     }
 
-    async fn ask(&self, issuer: &AcmeDirectory) -> Result<Made, AcmeError> {
-        if let Some(staging) = issuer.staging().filter(|_| self.manner.rehearses) {
+    async fn order_from(&self, issuer: &AcmeDirectory) -> Result<IssuedCertificate, AcmeError> {
+        if let Some(staging) = issuer.staging().filter(|_| self.options.staging_first) {
             self.obtain(issuer, staging).await?;
         }
         self.obtain(issuer, issuer.directory()).await
     }
 
-    async fn obtain(&self, config: &AcmeDirectory, directory: &str) -> Result<Made, AcmeError> {
-        let client = self.issuers.open(Some(config), directory).await?;
-        if self.manner.looks && !self.manner.rehearses {
-            let allowed = client.may_certify(&self.order.names, self.order.challenge());
+    async fn obtain(&self, config: &AcmeDirectory, directory: &str) -> Result<IssuedCertificate, AcmeError> {
+        let client = self.clients.open(Some(config), directory).await?;
+        if self.options.preflight && !self.options.staging_first {
+            let allowed = client.check_caa(&self.order.names, self.order.challenge());
             allowed.await?;
         }
-        let previous = self.before.as_ref();
+        let previous = self.previous.as_ref();
         let previous = previous.filter(|(_, issued_by)| issued_by == directory);
-        let request = Wanted {
+        let request = OrderRequest {
             names: self.order.names.clone(),
             challenge: self.order.challenge(),
             key: self.order.key,
@@ -136,17 +136,17 @@ impl Job {
             replaces: previous.map(|(pem, _)| pem.clone()),
         };
         let result = client.obtain(&request, self).await;
-        self.clean_up().await;
+        self.remove_records().await;
         match result {
-            Ok(pem) => Ok(Made {
+            Ok(pem) => Ok(IssuedCertificate {
                 pem,
                 directory: directory.to_owned(),
-                account: client.account().to_owned(),
+                account: client.account_url().to_owned(),
             }),
             Err(error) => {
                 // The CA may have deleted the account, so the next order registers it again.
-                if error.kind == Kind::Refused {
-                    self.issuers.forget(directory).await;
+                if error.kind == AcmeErrorKind::Rejected {
+                    self.clients.evict(directory).await;
                 }
                 Err(error)
             }
@@ -154,14 +154,14 @@ impl Job {
     }
 }
 
-impl Job {
+impl OrderJob {
     /// Removes this order's challenge records. If that fails, the next leader removes them.
-    async fn clean_up(&self) {
-        let records = std::mem::take(&mut *self.proofs.lock());
+    async fn remove_records(&self) {
+        let records = std::mem::take(&mut *self.records.lock());
         let (Some(zone), false) = (&self.zone, records.is_empty()) else {
             return;
         };
-        let removed = match self.zones.of(zone).await {
+        let removed = match self.zones.get_or_open(zone).await {
             Ok(zone) => zone
                 .remove(&records)
                 .await
@@ -175,9 +175,9 @@ impl Job {
 }
 
 /// Combines the errors of all CAs, each prefixed with the CA's name. The result has the earliest retry time.
-fn summed(failures: Vec<(&str, AcmeError)>) -> Undone {
+fn combine_failures(failures: Vec<(&str, AcmeError)>) -> OrderError {
     let message = match failures.as_slice() {
-        [(_, only)] => only.words.clone(),
+        [(_, only)] => only.message.clone(),
         all => {
             let all = all.iter().map(|(name, error)| format!("{name}: {error}"));
             all.collect::<Vec<_>>().join("; ")
@@ -185,30 +185,30 @@ fn summed(failures: Vec<(&str, AcmeError)>) -> Undone {
     };
     let link = failures.iter().find_map(|(_, error)| error.link.clone());
     let errors = failures.into_iter().map(|(_, error)| error);
-    let errors = errors.filter(|error| error.kind != Kind::Forbidden);
+    let errors = errors.filter(|error| error.kind != AcmeErrorKind::ForbiddenByCaa);
     let earliest = errors.min_by_key(|error| error.retry_after);
     match earliest {
-        None => Undone::Elsewhere(message),
+        None => OrderError::Preflight(message),
         Some(mut earliest) => {
-            (earliest.words, earliest.link) = (message, link);
-            Undone::Failed(earliest)
+            (earliest.message, earliest.link) = (message, link);
+            OrderError::Failed(earliest)
         }
     }
 }
 
-impl Steps for Job {
-    async fn prove(&self, proofs: &[Proof]) -> Result<(), AcmeError> {
+impl OrderHooks for OrderJob {
+    async fn publish_challenges(&self, proofs: &[ChallengeRecord]) -> Result<(), AcmeError> {
         let (Some(zone), false) = (&self.zone, proofs.is_empty()) else {
             return Ok(());
         };
-        self.may_finish().await?;
-        let records = by_name(proofs);
-        self.proofs.lock().clone_from(&records);
-        self.zones.prove(zone, &records).await
+        self.before_finalize().await?;
+        let records = records(proofs);
+        self.records.lock().clone_from(&records);
+        self.zones.publish(zone, &records).await
     }
 
-    async fn may_finish(&self) -> Result<(), AcmeError> {
-        let term = term_led(&self.cluster.view().borrow());
+    async fn before_finalize(&self) -> Result<(), AcmeError> {
+        let term = leader_term(&self.cluster.view().borrow());
         let is_confirmed = match term {
             Some(term) => self.cluster.confirm_term(term).await,
             None => false,
@@ -216,7 +216,7 @@ impl Steps for Job {
         match is_confirmed {
             true => Ok(()),
             false => Err(AcmeError::new(
-                Kind::Own,
+                AcmeErrorKind::Local,
                 "lost the quorum that is needed to store the certificate",
             )),
         }

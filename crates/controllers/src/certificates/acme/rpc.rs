@@ -3,24 +3,24 @@
 
 use std::collections::BTreeMap;
 
-use hafleet_acme::{account_of, new_account};
-use hafleet_api::call::{Answer, Intent, received, required};
+use hafleet_acme::{account_from_pem, new_account};
+use hafleet_api::call::{RpcResult, WriteIntent, received, required};
 use hafleet_api::{Failure, v1};
 use hafleet_model::Secrets;
 use hafleet_model::secrets::{AccountBinding, AcmeAccount, Confidential};
 use hafleet_state::{Fleet, KeyChoice};
 use tonic::{Request, Response};
 
-use super::requests::{AcmeHandle, Unordered};
+use super::requests::{AcmeHandle, RenewError};
 use crate::certificates::writer::CertificateWriter;
-use crate::task_handle::has_just_begun;
+use crate::task_handle::leader_not_ready;
 
 pub async fn list(
     fleet: &Fleet,
     acme: &AcmeHandle,
     _: Request<v1::ListCertificateOrdersRequest>,
-) -> Answer<v1::ListCertificateOrdersResponse> {
-    fleet.expect_leader()?;
+) -> RpcResult<v1::ListCertificateOrdersResponse> {
+    fleet.require_leader()?;
     Ok(Response::new(acme.status().unwrap_or_default()))
 }
 
@@ -28,15 +28,15 @@ pub async fn order(
     fleet: &Fleet,
     acme: &AcmeHandle,
     request: Request<v1::OrderCertificateRequest>,
-) -> Answer<v1::OrderCertificateResponse> {
+) -> RpcResult<v1::OrderCertificateResponse> {
     let (note, author, request) = received(request)?;
     let requested_name = match (request.all, request.name.as_str()) {
         (true, "") => None,
         (true, _) => Err(Failure::invalid("name", "specify either a name or `all`, not both"))?,
         (false, name) => Some(required::<String>("name", name)?),
     };
-    note.about(requested_name.as_deref().unwrap_or("all certificates"));
-    fleet.expect_leader()?;
+    note.set_subject(requested_name.as_deref().unwrap_or("all certificates"));
+    fleet.require_leader()?;
     let newest = fleet.specs.newest();
     let orders = newest.iter().flat_map(|newest| &newest.spec.certificates);
     let ordered: Vec<String> = orders
@@ -44,13 +44,13 @@ pub async fn order(
         .filter(|name| requested_name.as_ref().is_none_or(|requested_name| requested_name == name))
         .collect();
     if let (Some(name), []) = (&requested_name, ordered.as_slice()) {
-        Err(unordered(name))?;
+        Err(not_managed(name))?;
     }
-    let renewal = acme.order(ordered.clone(), request.revoke, author.clone());
+    let renewal = acme.renew(ordered.clone(), request.revoke, author.clone());
     let unrevoked = renewal.await.map_err(|error| match error {
-        Unordered::NotLeading => has_just_begun(),
-        Unordered::Unknown(name) => unordered(&name),
-        Unordered::Unwritten(failure) => failure,
+        RenewError::NotLeading => leader_not_ready(),
+        RenewError::UnknownCertificate(name) => not_managed(&name),
+        RenewError::Store(failure) => failure,
     })?;
     tracing::info!(
         certificates = ordered.join(", "),
@@ -58,7 +58,7 @@ pub async fn order(
         revoke = request.revoke,
         "immediate certificate renewal requested"
     );
-    let secrets = fleet.secrets.open().map_err(Failure::from)?;
+    let secrets = fleet.secrets.decrypt_newest().map_err(Failure::from)?;
     let others = secrets.iter().map(|(name, _)| name.to_string());
     let others = others.filter(|name| request.all && !ordered.contains(name));
     Ok(Response::new(v1::OrderCertificateResponse {
@@ -68,7 +68,7 @@ pub async fn order(
     }))
 }
 
-fn unordered(name: &str) -> Failure {
+fn not_managed(name: &str) -> Failure {
     Failure::invalid(
         "name",
         format!(
@@ -81,12 +81,12 @@ fn unordered(name: &str) -> Failure {
 pub async fn issuers(
     fleet: &Fleet,
     _: Request<v1::ListCertificateIssuersRequest>,
-) -> Answer<v1::ListCertificateIssuersResponse> {
-    let secrets = fleet.secrets.open().map_err(Failure::from)?;
+) -> RpcResult<v1::ListCertificateIssuersResponse> {
+    let secrets = fleet.secrets.decrypt_newest().map_err(Failure::from)?;
     let Some(account) = secrets.acme() else {
         return Ok(Response::new(v1::ListCertificateIssuersResponse::default()));
     };
-    let issuers = account.issuers.iter().map(|(directory, issuer)| {
+    let issuers = account.registrations.iter().map(|(directory, issuer)| {
         let binding = issuer.binding.as_ref();
         v1::CertificateIssuer {
             directory: directory.clone(),
@@ -104,15 +104,15 @@ pub async fn issuers(
 pub async fn put_issuer(
     writer: &CertificateWriter,
     request: Request<v1::PutCertificateIssuerRequest>,
-) -> Answer<v1::WriteCertificateResponse> {
+) -> RpcResult<v1::WriteCertificateResponse> {
     let (note, author, request) = received(request)?;
-    note.about(request.directory.as_str());
+    note.set_subject(request.directory.as_str());
 
     let imported = match request.account_key_pem.as_str() {
         "" => None,
         pem => {
-            let account = account_of(&Confidential::new(pem));
-            Some(account.map_err(|error| Failure::invalid("account_key_pem", &error.words))?)
+            let account = account_from_pem(&Confidential::new(pem));
+            Some(account.map_err(|error| Failure::invalid("account_key_pem", &error.message))?)
         }
     };
     let binding = match (request.key_id.as_str(), request.hmac_key.as_str()) {
@@ -142,28 +142,28 @@ pub async fn put_issuer(
         ))?;
     }
     // This key is used only if the fleet has no account key yet.
-    let generated = new_account().map_err(|error| Failure::Internal(error.words))?;
-    writer.fleet.expect_leader()?;
+    let generated = new_account().map_err(|error| Failure::Internal(error.message))?;
+    writer.fleet.require_leader()?;
     let comment = match request.comment.as_str() {
         "" => format!("put the ACME account for {}", request.directory),
         comment => comment.to_owned(),
     };
-    let intent = Intent::new(author, comment, false);
-    let written = writer.edit(KeyChoice::Same, &intent, |secrets| {
-        put(
+    let intent = WriteIntent::new(author, comment, false);
+    let written = writer.edit(KeyChoice::Current, &intent, |secrets| {
+        result(
             secrets,
             imported.as_ref(),
             &generated,
             (&request.directory, binding.as_ref()),
         )
     });
-    Ok(written.await?.answer(&note))
+    Ok(written.await?.into_response(&note))
 }
 
 /// Stores the account key and the external account binding, and returns whether the secrets changed.
 ///
 /// An `imported` key replaces the current key. The `generated` key is used only if there is neither.
-fn put(
+fn result(
     secrets: &mut Secrets,
     imported: Option<&AcmeAccount>,
     generated: &AcmeAccount,
@@ -172,16 +172,16 @@ fn put(
     let mut account = secrets.acme().unwrap_or(generated).clone();
     if let Some(imported) = imported.filter(|imported| imported.thumbprint != account.thumbprint) {
         // Accounts belong to the former key, so only the external account bindings are kept.
-        let issuers = std::mem::take(&mut account.issuers).into_iter();
+        let issuers = std::mem::take(&mut account.registrations).into_iter();
         let bound = issuers.filter_map(|(directory, mut issuer)| {
             (issuer.account, issuer.former_key) = (None, None);
             issuer.binding.is_some().then_some((directory, issuer))
         });
-        account.issuers = bound.collect::<BTreeMap<_, _>>();
+        account.registrations = bound.collect::<BTreeMap<_, _>>();
         (account.key, account.thumbprint) = (imported.key.clone(), imported.thumbprint.clone());
     }
     if let Some(binding) = binding {
-        let issuer = account.issuers.entry(directory.to_owned()).or_default();
+        let issuer = account.registrations.entry(directory.to_owned()).or_default();
         issuer.binding = Some(binding.clone());
     }
     let put = secrets.put_acme(account);

@@ -2,21 +2,21 @@
 
 use std::collections::BTreeMap;
 
-use hafleet_acme::{AcmeError, Kind, new_account};
+use hafleet_acme::{AcmeError, AcmeErrorKind, new_account};
 use hafleet_api::Failure;
-use hafleet_api::call::Intent;
+use hafleet_api::call::WriteIntent;
 use hafleet_identity::Bundle;
-use hafleet_model::secrets::{CertificateName, Issued, Replaced, SecretsError};
+use hafleet_model::secrets::{CertificateName, IssuanceRecord, PendingRevocation, SecretsError};
 use hafleet_model::spec::CertificateOrder;
 use hafleet_model::{Secrets, with_causes};
 use hafleet_state::{KeyChoice, Outcome};
 use jiff::Timestamp;
 
 use super::controller::AcmeController;
-use super::maintenance::Chore;
-use super::order::Made;
-use super::progress::Present;
-use super::requests::Unordered;
+use super::maintenance::MaintenanceJob;
+use super::order::IssuedCertificate;
+use super::progress::StoredCertificate;
+use super::requests::RenewError;
 use super::term_state::TermState;
 use crate::certificates::writer::CertificateChange;
 
@@ -24,25 +24,25 @@ use crate::certificates::writer::CertificateChange;
 const MAX_COMMENT_CHARS: usize = 1_000;
 
 /// The PEM delimiters of a certificate. The first certificate in a bundle is the leaf.
-const BEGIN: &str = "-----BEGIN CERTIFICATE-----";
-const END: &str = "-----END CERTIFICATE-----";
+const PEM_BEGIN: &str = "-----BEGIN CERTIFICATE-----";
+const PEM_END: &str = "-----END CERTIFICATE-----";
 
 impl AcmeController {
     /// Generates and stores the fleet's ACME account key, unless it already has one.
-    pub(super) async fn make_account(&self) -> Outcome {
+    pub(super) async fn create_account(&self) -> Outcome {
         let account = match new_account() {
             Ok(account) => account,
             Err(error) => return Outcome::Failed(error.to_string()),
         };
         let comment = "create the ACME account key".to_owned();
-        let intent = Intent::new(self.author.clone(), comment, false);
+        let intent = WriteIntent::new(self.author.clone(), comment, false);
         let written = self
             .writer
-            .edit(KeyChoice::Same, &intent, |secrets| match secrets.acme() {
+            .edit(KeyChoice::Current, &intent, |secrets| match secrets.acme() {
                 Some(_) => Ok(false),
                 None => secrets
                     .put_acme(account.clone())
-                    .map_err(|error| unstorable(&error)),
+                    .map_err(|error| storage_failure(&error)),
             });
         match written.await {
             Ok(_) => Outcome::Done,
@@ -54,15 +54,15 @@ impl AcmeController {
     /// request.
     ///
     /// Returns the names of the certificates that cannot be revoked because the fleet did not order them.
-    pub(super) async fn want(
+    pub(super) async fn store_renewal_request(
         &self,
         names: &[String],
         revoke: bool,
         author: String,
-    ) -> Result<Vec<String>, Unordered> {
+    ) -> Result<Vec<String>, RenewError> {
         let secrets = || {
-            let secrets = self.writer.fleet.secrets.open();
-            secrets.map_err(|error| Unordered::Unwritten(Failure::Internal(with_causes(&error))))
+            let secrets = self.writer.fleet.secrets.decrypt_newest();
+            secrets.map_err(|error| RenewError::Store(Failure::Internal(with_causes(&error))))
         };
         if secrets()?.acme().is_none() {
             return Ok(Vec::new());
@@ -70,21 +70,21 @@ impl AcmeController {
         let action = if revoke { "revoked" } else { "renewed" };
         let comment = format!("to be {action}: {}", names.join(", "));
         let comment = comment.chars().take(MAX_COMMENT_CHARS).collect();
-        let intent = Intent::new(author, comment, false);
-        let written = self.writer.edit(KeyChoice::Same, &intent, |secrets| {
+        let intent = WriteIntent::new(author, comment, false);
+        let written = self.writer.edit(KeyChoice::Current, &intent, |secrets| {
             let Some(mut account) = secrets.acme().cloned() else {
                 return Ok(false);
             };
             let issued = account.issued.iter_mut();
-            for (_, issued) in issued.filter(|(name, _)| is_among(names, name)) {
+            for (_, issued) in issued.filter(|(name, _)| contains_name(names, name)) {
                 issued.is_wanted = true;
                 issued.is_exposed |= revoke;
             }
             secrets
                 .put_acme(account)
-                .map_err(|error| unstorable(&error))
+                .map_err(|error| storage_failure(&error))
         });
-        written.await.map_err(Unordered::Unwritten)?;
+        written.await.map_err(RenewError::Store)?;
         if !revoke {
             return Ok(Vec::new());
         }
@@ -93,52 +93,52 @@ impl AcmeController {
             let issued = secrets.acme().and_then(|account| account.issued.get(name));
             let bundle = Bundle::read([pem.expose()]).ok();
             let fingerprint = bundle.as_ref().map(|bundle| &bundle.leaf().sha256);
-            is_among(names, name) && issued.map(|issued| &issued.sha256) != fingerprint
+            contains_name(names, name) && issued.map(|issued| &issued.sha256) != fingerprint
         });
         Ok(uploaded.map(|(name, _)| name.to_string()).collect())
     }
 
     /// Stores all issued certificates and removes completed maintenance jobs, in one write.
-    pub(super) async fn store(&self, state: &mut TermState) -> Result<(), Failure> {
+    pub(super) async fn store_results(&self, state: &mut TermState) -> Result<(), Failure> {
         let (mut valid, mut invalid) = (Vec::new(), Vec::new());
         for (name, certificate) in &state.ready {
             let change = CertificateChange::Put {
                 pem: certificate.pem.clone(),
                 allow_expired: false,
             };
-            match self.writer.examine(&change).await {
+            match self.writer.validate(&change).await {
                 Ok(Some(bundle)) => valid.push((name, certificate, bundle)),
                 Ok(None) => {}
                 Err(error @ Failure::InvalidArgument { .. }) => {
                     let message = format!("the ACME CA issued an unusable certificate: {error}");
-                    invalid.push((name.clone(), AcmeError::new(Kind::Refused, message)));
+                    invalid.push((name.clone(), AcmeError::new(AcmeErrorKind::Rejected, message)));
                 }
                 Err(error) => return Err(error),
             }
         }
         let names: Vec<_> = valid.iter().map(|(name, ..)| name.to_string()).collect();
-        let completed = state.chores.done();
+        let completed = state.maintenance.completed();
         let comment = match names.as_slice() {
             [] => "record completed revocations and ACME key rollovers".to_owned(),
             names => format!("issued {}", names.join(", ")),
         };
         let comment = comment.chars().take(MAX_COMMENT_CHARS).collect();
-        let intent = Intent::new(self.author.clone(), comment, false);
-        let written = self.writer.edit(KeyChoice::Same, &intent, |secrets| {
-            put_all(secrets, &valid, &completed).map_err(|error| unstorable(&error))
+        let intent = WriteIntent::new(self.author.clone(), comment, false);
+        let written = self.writer.edit(KeyChoice::Current, &intent, |secrets| {
+            put_all(secrets, &valid, &completed).map_err(|error| storage_failure(&error))
         });
         written.await?;
         for (name, certificate, bundle) in &valid {
             tracing::info!(certificate = %name, "stored a new certificate");
             // Update the cache immediately, so that the certificate is not ordered again.
-            let stored = Present::of(bundle.leaf(), Some(&issued(certificate, bundle)));
-            state.present.insert((*name).clone(), stored);
+            let stored = StoredCertificate::new(bundle.leaf(), Some(&issuance_record(certificate, bundle)));
+            state.stored.insert((*name).clone(), stored);
         }
         let now = Timestamp::now();
         for (name, error) in invalid {
             tracing::error!(certificate = %name, %error, "certificate order failed");
             let progress = state.progress.entry(name.clone()).or_default();
-            progress.failed(error, state.present.get(&name), now);
+            progress.record_failure(error, state.stored.get(&name), now);
         }
         state.ready.clear();
         state.ready_since = None;
@@ -146,59 +146,59 @@ impl AcmeController {
     }
 }
 
-fn is_among(names: &[String], name: &CertificateName) -> bool {
+fn contains_name(names: &[String], name: &CertificateName) -> bool {
     names.iter().any(|candidate| candidate == name.as_str())
 }
 
-fn unstorable(error: &SecretsError) -> Failure {
+fn storage_failure(error: &SecretsError) -> Failure {
     Failure::Internal(error.to_string())
 }
 
 fn put_all(
     secrets: &mut Secrets,
-    certificates: &[(&CertificateName, &Made, Bundle)],
-    completed: &[Chore],
+    certificates: &[(&CertificateName, &IssuedCertificate, Bundle)],
+    completed: &[MaintenanceJob],
 ) -> Result<bool, SecretsError> {
     let Some(mut account) = secrets.acme().cloned() else {
         return Ok(false);
     };
     for job in completed {
-        job.forget(&mut account);
+        job.remove_from(&mut account);
     }
     let mut is_changed = false;
     for (name, certificate, bundle) in certificates {
-        let revocation = exposed(secrets, name, account.issued.get(*name));
+        let revocation = pending_revocation(secrets, name, account.issued.get(*name));
         account.to_revoke.extend(revocation);
         is_changed |= secrets.put((*name).clone(), bundle.pem().clone())?;
-        let issuer = account.issuers.entry(certificate.directory.clone()).or_default();
+        let issuer = account.registrations.entry(certificate.directory.clone()).or_default();
         issuer.account = Some(certificate.account.clone());
-        account.issued.insert((*name).clone(), issued(certificate, bundle));
+        account.issued.insert((*name).clone(), issuance_record(certificate, bundle));
     }
     Ok(secrets.put_acme(account)? || is_changed)
 }
 
 /// Returns the revocation record for the current certificate `name`, if its key may be compromised.
-fn exposed(
+fn pending_revocation(
     secrets: &Secrets,
     name: &CertificateName,
-    issued: Option<&Issued>,
-) -> Option<(String, Replaced)> {
+    issued: Option<&IssuanceRecord>,
+) -> Option<(String, PendingRevocation)> {
     let issued = issued.filter(|issued| issued.is_exposed)?;
     let pem = secrets.get(name)?.expose();
     let bundle = Bundle::read([pem]).ok()?;
     let leaf = bundle.leaf();
-    let (begin, end) = (pem.find(BEGIN)?, pem.find(END)?);
-    let replaced = Replaced {
+    let (begin, end) = (pem.find(PEM_BEGIN)?, pem.find(PEM_END)?);
+    let replaced = PendingRevocation {
         name: name.to_string(),
         directory: issued.directory.clone(),
-        certificate: pem.get(begin..end + END.len())?.to_owned(),
+        certificate: pem.get(begin..end + PEM_END.len())?.to_owned(),
         until: leaf.not_after.as_second(),
     };
     (leaf.sha256 == issued.sha256).then(|| (leaf.sha256.clone(), replaced))
 }
 
-fn issued(certificate: &Made, bundle: &Bundle) -> Issued {
-    Issued {
+fn issuance_record(certificate: &IssuedCertificate, bundle: &Bundle) -> IssuanceRecord {
+    IssuanceRecord {
         directory: certificate.directory.clone(),
         sha256: bundle.leaf().sha256.clone(),
         is_exposed: false,
@@ -207,15 +207,15 @@ fn issued(certificate: &Made, bundle: &Bundle) -> Issued {
 }
 
 /// Returns the stored certificate of each order that has one.
-pub(super) fn present(
+pub(super) fn stored_certificates(
     orders: &[CertificateOrder],
     secrets: &Secrets,
-) -> BTreeMap<CertificateName, Present> {
+) -> BTreeMap<CertificateName, StoredCertificate> {
     let certificates = orders.iter().filter_map(|order| {
         let name = CertificateName::new(order.name()).ok()?;
         let bundle = Bundle::read([secrets.get(&name)?.expose()]).ok()?;
         let issued = secrets.acme().and_then(|acme| acme.issued.get(&name));
-        Some((name, Present::of(bundle.leaf(), issued)))
+        Some((name, StoredCertificate::new(bundle.leaf(), issued)))
     });
     certificates.collect()
 }

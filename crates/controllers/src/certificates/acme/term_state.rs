@@ -5,127 +5,127 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
-use hafleet_acme::{AcmeError, Window};
+use hafleet_acme::{AcmeError, RenewalWindow};
 use hafleet_cluster::Cluster;
 use hafleet_model::secrets::{CertificateName, Confidential};
 use hafleet_model::spec::{CertificateOrder, LoadedSpec};
-use hafleet_model::{Secrets, Spec, Stamp, Term};
+use hafleet_model::{Secrets, Spec, RevisionId, Term};
 use jiff::Timestamp;
 use parking_lot::Mutex;
 use tokio::task::JoinSet;
 
-use super::ca_clients::{Issuers, Known};
-use super::maintenance::{Chore, Chores};
-use super::order::{Job, Made, Undone};
-use super::progress::{Present, Progress};
-use super::zones::{ChallengeZones, zone_of};
+use super::ca_clients::{CaClients, CaCache};
+use super::maintenance::{MaintenanceJob, MaintenanceQueue};
+use super::order::{OrderJob, IssuedCertificate, OrderError};
+use super::progress::{StoredCertificate, Progress};
+use super::zones::{ChallengeZones, challenge_zone};
 
 /// The limit on concurrent orders, renewal window queries and maintenance jobs.
-const AT_ONCE: usize = 4;
+const MAX_CONCURRENT_TASKS: usize = 4;
 /// How long a renewed certificate may wait to be stored in one batch with others. It is lost if the leader dies in the
 /// meantime.
-const GATHERING: Duration = Duration::from_secs(60);
+const MAX_BATCH_DELAY: Duration = Duration::from_secs(60);
 
 /// The result of a background task.
-pub(super) enum Ended {
-    Ordered(CertificateName, Result<Made, Undone>),
+pub(super) enum TaskResult {
+    Order(CertificateName, Result<IssuedCertificate, OrderError>),
     /// The renewal window that the CA suggests, and the time of the next query.
-    Asked(CertificateName, Option<(Window, Timestamp)>),
-    Done(Chore, Result<(), AcmeError>),
+    RenewalWindow(CertificateName, Option<(RenewalWindow, Timestamp)>),
+    Maintenance(MaintenanceJob, Result<(), AcmeError>),
     /// An earlier leader's challenge records were removed from a zone. After a failure, the next order in that zone
     /// removes them.
-    Swept,
+    ZoneSweep,
 }
 
 /// State that is dropped when this node stops leading.
 pub(super) struct TermState {
     pub(super) term: Term,
-    pub(super) known: Arc<Known>,
+    pub(super) ca_cache: Arc<CaCache>,
     /// The thumbprint of the account key that the cached CA clients use.
     thumbprint: String,
     zones: Arc<ChallengeZones>,
     /// Whether the removal of earlier leaders' challenge records has started.
     has_swept: bool,
     /// Background tasks, which are aborted when this state is dropped.
-    pub(super) running: JoinSet<Ended>,
-    pub(super) ended: Vec<Ended>,
+    pub(super) running: JoinSet<TaskResult>,
+    pub(super) finished: Vec<TaskResult>,
     pub(super) progress: BTreeMap<CertificateName, Progress>,
-    pub(super) chores: Chores,
+    pub(super) maintenance: MaintenanceQueue,
     /// Issued certificates that are not stored yet. `ready_since` is the time at which the oldest was issued.
-    pub(super) ready: BTreeMap<CertificateName, Made>,
+    pub(super) ready: BTreeMap<CertificateName, IssuedCertificate>,
     pub(super) ready_since: Option<Timestamp>,
     /// The stored certificates, cached for the revision IDs of the secrets and the spec in `stored_revisions`.
-    pub(super) present: BTreeMap<CertificateName, Present>,
-    pub(super) present_of: Option<(Option<Stamp>, Stamp)>,
+    pub(super) stored: BTreeMap<CertificateName, StoredCertificate>,
+    pub(super) stored_revisions: Option<(Option<RevisionId>, RevisionId)>,
 }
 
 impl TermState {
     pub(super) fn new(term: Term, zones: Arc<ChallengeZones>) -> Self {
         Self {
             term,
-            known: Arc::default(),
+            ca_cache: Arc::default(),
             thumbprint: String::new(),
             zones,
             has_swept: false,
             running: JoinSet::new(),
-            ended: Vec::new(),
+            finished: Vec::new(),
             progress: BTreeMap::new(),
-            chores: Chores::default(),
+            maintenance: MaintenanceQueue::default(),
             ready: BTreeMap::new(),
             ready_since: None,
-            present: BTreeMap::new(),
-            present_of: None,
+            stored: BTreeMap::new(),
+            stored_revisions: None,
         }
     }
 
     /// Records the results of finished tasks.
-    pub(super) fn take_ended(&mut self, now: Timestamp) {
+    pub(super) fn collect_results(&mut self, now: Timestamp) {
         while let Some(Ok(finished)) = self.running.try_join_next() {
-            self.ended.push(finished);
+            self.finished.push(finished);
         }
-        for finished in std::mem::take(&mut self.ended) {
+        for finished in std::mem::take(&mut self.finished) {
             match finished {
-                Ended::Ordered(name, result) => self.ordered(name, result, now),
-                Ended::Asked(name, window) => {
-                    self.progress.entry(name).or_default().answered(window, now);
+                TaskResult::Order(name, result) => self.record_order(name, result, now),
+                TaskResult::RenewalWindow(name, window) => {
+                    self.progress.entry(name).or_default().record_window(window, now);
                 }
-                Ended::Done(chore, result) => self.chores.ended(&chore, result, now),
-                Ended::Swept => {}
+                TaskResult::Maintenance(chore, result) => self.maintenance.record_result(&chore, result, now),
+                TaskResult::ZoneSweep => {}
             }
         }
     }
 
-    fn ordered(&mut self, name: CertificateName, result: Result<Made, Undone>, now: Timestamp) {
+    fn record_order(&mut self, name: CertificateName, result: Result<IssuedCertificate, OrderError>, now: Timestamp) {
         let progress = self.progress.entry(name.clone()).or_default();
         match result {
             Ok(certificate) => {
-                progress.succeeded();
+                progress.record_success();
                 self.ready.insert(name, certificate);
                 self.ready_since.get_or_insert(now);
             }
-            Err(Undone::Elsewhere(reason)) => {
+            Err(OrderError::Preflight(reason)) => {
                 tracing::info!(certificate = %name, words = reason, "preflight check failed; not ordering the certificate yet");
-                progress.is_elsewhere(reason, now);
+                progress.record_preflight_failure(reason, now);
             }
-            Err(Undone::Failed(error)) => {
+            Err(OrderError::Failed(error)) => {
                 tracing::warn!(certificate = %name, %error, "certificate order failed");
-                progress.failed(error, self.present.get(&name), now);
+                progress.record_failure(error, self.stored.get(&name), now);
             }
         }
     }
 
     /// Returns whether pending results should be stored now. A first certificate under its name never waits for a
     /// batch.
-    pub(super) fn is_to_store(&self, now: Timestamp) -> bool {
+    pub(super) fn should_store(&self, now: Timestamp) -> bool {
         let mut ready = self.ready.keys();
-        let has_new = ready.any(|name| !self.present.contains_key(name));
-        let has_results = !self.ready.is_empty() || !self.chores.done().is_empty();
+        let has_new = ready.any(|name| !self.stored.contains_key(name));
+        let has_results = !self.ready.is_empty() || !self.maintenance.completed().is_empty();
         let is_busy = !self.running.is_empty();
-        has_results && (has_new || is_time(self.ready_since, is_busy, now))
+        has_results && (has_new || is_batch_due(self.ready_since, is_busy, now))
     }
 
     /// Starts the tasks that are due, up to [`MAX_CONCURRENT_TASKS`].
-    pub(super) fn begin(
+    pub(super) fn start_due_tasks(
         &mut self,
         loaded: &LoadedSpec,
         secrets: &Secrets,
@@ -136,32 +136,32 @@ impl TermState {
             return;
         };
         if !std::mem::replace(&mut self.has_swept, true) {
-            self.sweep(&loaded.spec);
+            self.sweep_zones(&loaded.spec);
         }
         if self.thumbprint != account.thumbprint {
             self.thumbprint.clone_from(&account.thumbprint);
-            self.known = Arc::default();
+            self.ca_cache = Arc::default();
         }
-        let clients = Issuers::new(account, loaded, &self.known);
-        self.chores.follow(account, now);
-        self.order(loaded, secrets, (cluster, &clients), now);
-        while self.running.len() < AT_ONCE
-            && let Some(job) = self.chores.begin(now)
+        let clients = CaClients::new(account, loaded, &self.ca_cache);
+        self.maintenance.sync_with(account, now);
+        self.start_orders(loaded, secrets, (cluster, &clients), now);
+        while self.running.len() < MAX_CONCURRENT_TASKS
+            && let Some(job) = self.maintenance.start_next(now)
         {
             let (clients, orders) = (clients.clone(), loaded.spec.certificates.clone());
             self.running.spawn(async move {
                 let result = job.run(&clients, &orders).await;
-                Ended::Done(job, result)
+                TaskResult::Maintenance(job, result)
             });
         }
     }
 
     /// Starts the orders that are due, and queries the renewal windows of the other certificates.
-    fn order(
+    fn start_orders(
         &mut self,
         loaded: &LoadedSpec,
         secrets: &Secrets,
-        (cluster, clients): (&Cluster, &Issuers),
+        (cluster, clients): (&Cluster, &CaClients),
         now: Timestamp,
     ) {
         let orders = &loaded.spec.certificates;
@@ -170,73 +170,73 @@ impl TermState {
         self.progress.retain(|name, _| names.contains(name));
         for order in orders {
             let Some(name) = name_of(order) else { continue };
-            if self.running.len() >= AT_ONCE {
+            if self.running.len() >= MAX_CONCURRENT_TASKS {
                 return;
             }
-            let stored = self.present.get(&name);
+            let stored = self.stored.get(&name);
             let progress = self.progress.entry(name.clone()).or_default();
-            progress.follow(order);
+            progress.set_order(order);
             if self.ready.contains_key(&name) {
                 continue;
             }
-            let is_due = progress.due(order, stored, now) <= now;
-            let options = progress.begin(now).filter(|_| is_due);
+            let is_due = progress.due_at(order, stored, now) <= now;
+            let options = progress.start_options(now).filter(|_| is_due);
             let queries_window =
-                options.is_none() && stored.is_some_and(|stored| progress.asks(stored, now));
+                options.is_none() && stored.is_some_and(|stored| progress.should_query(stored, now));
             if options.is_none() && !queries_window {
                 continue;
             }
             progress.is_running = options.is_some();
             let directory = stored.and_then(|stored| stored.directory.clone());
             let previous: Option<Confidential> = secrets.get(&name).cloned();
-            let job = Job {
+            let job = OrderJob {
                 order: order.clone(),
-                manner: options.unwrap_or_default(),
-                before: previous.zip(directory),
-                issuers: clients.clone(),
+                options: options.unwrap_or_default(),
+                previous: previous.zip(directory),
+                clients: clients.clone(),
                 zones: Arc::clone(&self.zones),
-                zone: zone_of(&loaded.spec, order),
-                proofs: Mutex::default(),
+                zone: challenge_zone(&loaded.spec, order),
+                records: Mutex::default(),
                 cluster: cluster.clone(),
             };
             if options.is_none() {
                 self.running.spawn(async move {
-                    let window = job.window().await;
+                    let window = job.renewal_window().await;
                     let window = window.inspect_err(|error| {
                         tracing::debug!(certificate = %name, %error, "cannot get the renewal window from the ACME CA");
                     });
-                    Ended::Asked(name, window.ok().flatten())
+                    TaskResult::RenewalWindow(name, window.ok().flatten())
                 });
                 continue;
             }
             tracing::info!(certificate = %name, "ordering a certificate");
-            let task = async move { Ended::Ordered(name, job.run().await) };
+            let task = async move { TaskResult::Order(name, job.run().await) };
             self.running.spawn(task);
         }
     }
 
     /// Opens every DNS-01 zone of `spec`, which removes the challenge records of earlier leaders.
-    fn sweep(&mut self, spec: &Spec) {
+    fn sweep_zones(&mut self, spec: &Spec) {
         let mut zones = Vec::new();
         for order in &spec.certificates {
-            let Some(zone) = zone_of(spec, order).filter(|zone| !zones.contains(zone)) else {
+            let Some(zone) = challenge_zone(spec, order).filter(|zone| !zones.contains(zone)) else {
                 continue;
             };
             zones.push(zone.clone());
             let challenge_zones = Arc::clone(&self.zones);
             self.running.spawn(async move {
-                if let Err(error) = challenge_zones.of(&zone).await {
+                if let Err(error) = challenge_zones.get_or_open(&zone).await {
                     tracing::warn!(zone = zone.1, %error, "cannot open the zone for DNS-01 challenges");
                 }
-                Ended::Swept
+                TaskResult::ZoneSweep
             });
         }
     }
 }
 
 /// Returns whether to store a batch that was started at `since`: when no task is running, or after [`MAX_BATCH_DELAY`].
-fn is_time(since: Option<Timestamp>, is_busy: bool, now: Timestamp) -> bool {
-    let has_waited = |since: Timestamp| now.duration_since(since).unsigned_abs() >= GATHERING;
+fn is_batch_due(since: Option<Timestamp>, is_busy: bool, now: Timestamp) -> bool {
+    let has_waited = |since: Timestamp| now.duration_since(since).unsigned_abs() >= MAX_BATCH_DELAY;
     !is_busy || since.is_some_and(has_waited)
 }
 

@@ -1,4 +1,4 @@
-use hafleet_acme::due::Validity;
+use hafleet_acme::renewal_schedule::Validity;
 use hafleet_model::spec;
 use jiff::SignedDuration;
 
@@ -6,7 +6,7 @@ use super::*;
 
 const COUNT: usize = 1_000;
 const HOUR: SignedDuration = SignedDuration::from_hours(1);
-const ORDER: SignedDuration = SignedDuration::from_secs(3);
+const ORDER_DURATION: SignedDuration = SignedDuration::from_secs(3);
 
 #[test]
 fn mass_renewal_meets_windows_and_batches_writes() {
@@ -18,25 +18,25 @@ fn mass_renewal_meets_windows_and_batches_writes() {
     // The certificates were issued one second apart. Each is valid for 64 days and has a renewal window of 31 hours.
     let renewals = orders.iter().enumerate().map(|(number, order)| {
         let from = first_issued + SignedDuration::from_secs(i64::try_from(number).unwrap());
-        let certificate = Present {
+        let certificate = StoredCertificate {
             validity: Validity {
-                from,
-                until: from + HOUR * 24 * 64,
+                not_before: from,
+                not_after: from + HOUR * 24 * 64,
             },
             names: order.names.iter().cloned().collect(),
             sha256: number.to_string(),
             directory: Some(order.issuers[0].directory().to_owned()),
-            is_exposed: false,
-            is_wanted: false,
+            is_compromised: false,
+            is_renewal_requested: false,
         };
         let start = from + HOUR * 24 * 42;
-        let window = Window {
+        let window = RenewalWindow {
             start,
             end: start + HOUR * 31,
         };
         let mut progress = Progress::default();
-        progress.answered(Some((window, start)), from);
-        (progress.due(order, Some(&certificate), from), window)
+        progress.record_window(Some((window, start)), from);
+        (progress.due_at(order, Some(&certificate), from), window)
     });
     let mut waiting: Vec<_> = renewals.collect();
     waiting.sort_by_key(|(due, _)| std::cmp::Reverse(*due));
@@ -45,7 +45,7 @@ fn mass_renewal_meets_windows_and_batches_writes() {
     let (mut ready, mut stored, mut writes) = (0, 0, 0);
     while stored < COUNT {
         let next = waiting.last().map(|(due, _)| *due);
-        let next = next.filter(|_| running.len() < AT_ONCE);
+        let next = next.filter(|_| running.len() < MAX_CONCURRENT_TASKS);
         let now = running.iter().copied().chain(next).min().unwrap();
         let before = running.len();
         running.retain(|end| *end > now);
@@ -54,16 +54,16 @@ fn mass_renewal_meets_windows_and_batches_writes() {
             ready += finished;
             since.get_or_insert(now);
         }
-        while running.len() < AT_ONCE
+        while running.len() < MAX_CONCURRENT_TASKS
             && let Some((_, window)) = waiting.pop_if(|(due, _)| *due <= now)
         {
             assert!(
                 window.start <= now && now <= window.end,
                 "{now}: {window:?}"
             );
-            running.push(now + ORDER);
+            running.push(now + ORDER_DURATION);
         }
-        if ready > 0 && is_time(since, !running.is_empty(), now) {
+        if ready > 0 && is_batch_due(since, !running.is_empty(), now) {
             (stored, ready, since) = (stored + ready, 0, None);
             writes += 1;
         }

@@ -4,16 +4,16 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::Ipv4Addr;
 
 use hafleet_aws::{ElasticIp, PrivateAddress};
-use hafleet_dns::service::{NodeEvidence, Standing};
+use hafleet_dns::service::{NodeObservation, PublicationState};
 use hafleet_model::NodeId;
-use hafleet_model::moving::{self, Cause, Fitness, Host};
+use hafleet_model::floating_ip::{self, MoveReason, Eligibility, FailoverHost};
 
 use crate::instance::Ec2Instance;
 
 /// A node that may hold Elastic IPs.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) struct Node {
-    pub(super) standing: Standing,
+    pub(super) status: PublicationState,
     /// Whether gossip considers the node's agent live.
     pub(super) is_live: bool,
     /// The node's EC2 instance, if its agent reports one.
@@ -21,32 +21,32 @@ pub(super) struct Node {
 }
 
 impl Node {
-    pub(super) fn of(evidence: &NodeEvidence, instance: Option<Ec2Instance>) -> Self {
+    pub(super) fn new(evidence: &NodeObservation, instance: Option<Ec2Instance>) -> Self {
         Self {
-            standing: evidence.standing(),
+            status: evidence.service_state(),
             is_live: evidence.is_live,
             instance,
         }
     }
 
     /// Returns the node's fitness. A node whose health is uncertain keeps its addresses but receives no new ones.
-    fn fitness(&self, holds_any: bool) -> Fitness {
-        match self.standing {
-            Standing::InService => Fitness::Serves,
-            Standing::Doubtful(_) if holds_any => Fitness::Serves,
-            Standing::Draining => Fitness::Drained,
-            Standing::Doubtful(_) | Standing::Out(_) if self.is_live => Fitness::Fails,
-            Standing::Doubtful(_) | Standing::Out(_) => Fitness::Silent,
+    fn fitness(&self, holds_any: bool) -> Eligibility {
+        match self.status {
+            PublicationState::InService => Eligibility::InService,
+            PublicationState::Uncertain(_) if holds_any => Eligibility::InService,
+            PublicationState::Draining => Eligibility::Drained,
+            PublicationState::Uncertain(_) | PublicationState::OutOfService(_) if self.is_live => Eligibility::Failing,
+            PublicationState::Uncertain(_) | PublicationState::OutOfService(_) => Eligibility::Unreachable,
         }
     }
 }
 
 /// The state of the Elastic IPs and their possible targets, as EC2 reported it.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub(super) struct Reading {
+pub(super) struct Ec2Snapshot {
     /// The spec's Elastic IPs by allocation ID.
     pub(super) addresses: BTreeMap<String, ElasticIp>,
-    pub(super) places: Vec<PrivateAddress>,
+    pub(super) private_addresses: Vec<PrivateAddress>,
 }
 
 /// A planned move of an Elastic IP to a private address of `node`.
@@ -55,12 +55,12 @@ pub(super) struct Move {
     pub(super) address: ElasticIp,
     pub(super) node: NodeId,
     pub(super) to: PrivateAddress,
-    pub(super) cause: Cause,
+    pub(super) cause: MoveReason,
 }
 
 type Nodes = BTreeMap<NodeId, Node>;
 
-impl Reading {
+impl Ec2Snapshot {
     /// Returns the node with which `address` is associated.
     pub(super) fn holder<'n>(&self, address: &ElasticIp, nodes: &'n Nodes) -> Option<&'n NodeId> {
         let instance = address.association.as_ref()?.instance.as_ref()?;
@@ -76,9 +76,9 @@ impl Reading {
     /// Returns the private addresses of `node` that hold or can hold one of the spec's Elastic IPs.
     ///
     /// The instance's own public address and Elastic IPs outside the spec are never displaced.
-    fn places(&self, node: &Node) -> impl Iterator<Item = &PrivateAddress> {
+    fn targets(&self, node: &Node) -> impl Iterator<Item = &PrivateAddress> {
         let instance = node.instance.as_ref().map(|instance| instance.id.clone());
-        self.places.iter().filter(move |target| {
+        self.private_addresses.iter().filter(move |target| {
             let is_free = !target.is_primary && target.public.is_none();
             Some(&target.instance) == instance.as_ref() && (is_free || self.is_taken(target))
         })
@@ -91,7 +91,7 @@ impl Reading {
     }
 
     /// Returns the planner's input: each node's fitness and capacity, and the holder of each address.
-    fn hosts(&self, nodes: &Nodes) -> (BTreeMap<NodeId, Host<String>>, BTreeMap<String, NodeId>) {
+    fn hosts(&self, nodes: &Nodes) -> (BTreeMap<NodeId, FailoverHost<String>>, BTreeMap<String, NodeId>) {
         let holders = self.addresses.values().filter_map(|address| {
             let holder = self.holder(address, nodes)?;
             Some((address.id.clone(), holder.clone()))
@@ -99,17 +99,17 @@ impl Reading {
         let holders: BTreeMap<_, _> = holders.collect();
         let hosts = nodes.iter().map(|(id, node)| {
             let held_count = holders.values().filter(|holder| *holder == id).count();
-            let capacity = match node.standing {
-                Standing::Doubtful(_) => held_count,
-                _ => self.places(node).count(),
+            let capacity = match node.status {
+                PublicationState::Uncertain(_) => held_count,
+                _ => self.targets(node).count(),
             };
-            let regions: BTreeSet<_> = self.places(node).map(|target| &target.region).collect();
+            let regions: BTreeSet<_> = self.targets(node).map(|target| &target.region).collect();
             let reachable = self.addresses.values();
             let reachable = reachable.filter(|address| regions.contains(&address.region));
-            let host = Host {
-                fitness: node.fitness(held_count > 0),
-                reaches: reachable.map(|address| address.id.clone()).collect(),
-                room: capacity,
+            let host = FailoverHost {
+                eligibility: node.fitness(held_count > 0),
+                assignable: reachable.map(|address| address.id.clone()).collect(),
+                capacity,
             };
             (id.clone(), host)
         });
@@ -121,13 +121,13 @@ impl Reading {
     pub(super) fn moves(&self, nodes: &Nodes) -> Vec<Move> {
         let (hosts, holders) = self.hosts(nodes);
         let mut used = BTreeSet::new();
-        let rankings = moving::plan(&hosts, &holders).into_iter();
+        let rankings = floating_ip::plan(&hosts, &holders).into_iter();
         let moves = rankings.filter_map(|(id, ranking)| {
             let (cause, node) = (ranking.cause?, ranking.nodes.into_iter().next()?);
             let is_free = |target: &&PrivateAddress| {
                 !self.is_taken(target) && !used.contains(&(target.interface.clone(), target.address))
             };
-            let to = self.places(nodes.get(&node)?).find(is_free)?.clone();
+            let to = self.targets(nodes.get(&node)?).find(is_free)?.clone();
             used.insert((to.interface.clone(), to.address));
             let address = self.addresses.get(&id)?.clone();
             Some(Move {
@@ -144,7 +144,7 @@ impl Reading {
     pub(super) fn sample_move(&self) -> Option<(&ElasticIp, &PrivateAddress)> {
         let pairs = self.addresses.values().filter_map(|address| {
             let target = self
-                .places
+                .private_addresses
                 .iter()
                 .find(|target| target.region == address.region);
             Some((address, target?))
@@ -156,7 +156,7 @@ impl Reading {
     pub(super) fn stranded(&self, nodes: &Nodes) -> Vec<(String, Ipv4Addr)> {
         let stranded = self.addresses.values().filter(|address| {
             let holder = self.holder(address, nodes).and_then(|id| nodes.get(id));
-            holder.is_none_or(|holder| holder.fitness(true) != Fitness::Serves)
+            holder.is_none_or(|holder| holder.fitness(true) != Eligibility::InService)
         });
         stranded
             .map(|address| (address.id.clone(), address.address))
@@ -172,21 +172,21 @@ impl Reading {
     ) -> Vec<(String, String)> {
         let missing = allocation_ids
             .iter()
-            .filter(|id| !self.places.is_empty() && !self.addresses.contains_key(*id))
+            .filter(|id| !self.private_addresses.is_empty() && !self.addresses.contains_key(*id))
             .map(|id| {
                 let reason = "the account has no such Elastic IP in the load balancers' region";
                 (id.clone(), reason.to_owned())
             });
         let has_public_ip = |node: &Node| {
             let instance = &node.instance.as_ref()?.id;
-            let mut private_addresses = self.places.iter();
+            let mut private_addresses = self.private_addresses.iter();
             let primary = private_addresses.find(|target| target.is_primary && target.instance == *instance)?;
             Some(primary.public.is_some())
         };
         let any_has_public_ip = nodes.values().any(|node| has_public_ip(node) == Some(true));
         let live = nodes.iter().filter(|(_, node)| node.is_live);
         let nodes = live.filter_map(|(id, node)| {
-            let capacity = self.places(node).count();
+            let capacity = self.targets(node).count();
             let reason = if node.instance.is_none() {
                 "EC2 instance unknown; set `instance` in the node's agent.toml".to_owned()
             } else if capacity < allocation_ids.len() {

@@ -2,20 +2,20 @@ use hafleet_aws::Association;
 
 use super::*;
 
-const OWN: [u8; 4] = [203, 0, 113, 1];
+const INSTANCE_PUBLIC_IP: [u8; 4] = [203, 0, 113, 1];
 
 fn id(node: &str) -> NodeId {
     NodeId::new(node).unwrap()
 }
 
-fn node(name: &str, standing: Standing) -> (NodeId, Node) {
+fn node(name: &str, standing: PublicationState) -> (NodeId, Node) {
     let instance = Ec2Instance {
         region: None,
         id: format!("i-{name}"),
     };
-    let is_live = !matches!(standing, Standing::Out("silent") | Standing::Doubtful(_));
+    let is_live = !matches!(standing, PublicationState::OutOfService("silent") | PublicationState::Uncertain(_));
     let node = Node {
-        standing,
+        status: standing,
         is_live,
         instance: Some(instance),
     };
@@ -23,23 +23,23 @@ fn node(name: &str, standing: Standing) -> (NodeId, Node) {
 }
 
 /// Returns a node's primary private address and `spare` secondary addresses.
-fn places(name: &str, spare: u8) -> Vec<PrivateAddress> {
+fn addresses(name: &str, spare: u8) -> Vec<PrivateAddress> {
     let places = (0..=spare).map(|number| PrivateAddress {
         region: "eu-west-1".into(),
         instance: format!("i-{name}"),
         interface: format!("eni-{name}"),
         address: [10, 0, 0, number].into(),
         is_primary: number == 0,
-        public: (number == 0).then_some(OWN.into()),
+        public: (number == 0).then_some(INSTANCE_PUBLIC_IP.into()),
     });
     places.collect()
 }
 
 /// Builds a snapshot of the nodes `lb1` to `lb3`, with the Elastic IPs `a`, `b`, … associated with `holders`.
-fn reading(holders: &[Option<&str>], spare: u8) -> Reading {
+fn snapshot_with(holders: &[Option<&str>], spare: u8) -> Ec2Snapshot {
     let mut targets: Vec<_> = ["lb1", "lb2", "lb3"]
         .into_iter()
-        .flat_map(|name| places(name, spare))
+        .flat_map(|name| addresses(name, spare))
         .collect();
     let mut addresses = BTreeMap::new();
     for (number, (holder, id)) in (1..).zip(holders.iter().zip('a'..)) {
@@ -61,11 +61,11 @@ fn reading(holders: &[Option<&str>], spare: u8) -> Reading {
         };
         addresses.insert(id.to_string(), address);
     }
-    Reading { addresses, places: targets }
+    Ec2Snapshot { addresses, private_addresses: targets }
 }
 
 /// Returns the allocation ID, target node and cause of each planned move.
-fn moves(snapshot: &Reading, nodes: &Nodes) -> Vec<(String, String, String)> {
+fn moves(snapshot: &Ec2Snapshot, nodes: &Nodes) -> Vec<(String, String, String)> {
     let moves = snapshot.moves(nodes).into_iter().map(|planned| {
         assert_eq!(planned.to.instance, format!("i-{}", planned.node));
         assert_eq!((planned.to.is_primary, planned.to.public), (false, None));
@@ -74,24 +74,24 @@ fn moves(snapshot: &Reading, nodes: &Nodes) -> Vec<(String, String, String)> {
     moves.collect()
 }
 
-fn all_serve() -> Nodes {
+fn all_in_service() -> Nodes {
     ["lb1", "lb2", "lb3"]
-        .map(|name| node(name, Standing::InService))
+        .map(|name| node(name, PublicationState::InService))
         .into()
 }
 
 #[test]
 fn addresses_leave_drained_and_failed_nodes_but_not_uncertain_ones() {
-    let snapshot = reading(&[Some("lb1"), Some("lb2"), None], 3);
+    let snapshot = snapshot_with(&[Some("lb1"), Some("lb2"), None], 3);
     let expected = |id: &str, to: &str, reason: &str| (id.to_owned(), to.to_owned(), reason.to_owned());
     let free = expected("c", "lb3", "no node had it");
-    assert_eq!(moves(&snapshot, &all_serve()), std::slice::from_ref(&free));
+    assert_eq!(moves(&snapshot, &all_in_service()), std::slice::from_ref(&free));
     for (standing, reason) in [
-        (Standing::Draining, "lb1 is drained"),
-        (Standing::Out("silent"), "lb1 is silent"),
-        (Standing::Out("down"), "HAProxy of lb1 does not serve"),
+        (PublicationState::Draining, "lb1 is drained"),
+        (PublicationState::OutOfService("silent"), "lb1 is silent"),
+        (PublicationState::OutOfService("down"), "HAProxy of lb1 does not serve"),
     ] {
-        let mut nodes = all_serve();
+        let mut nodes = all_in_service();
         nodes.extend([node("lb1", standing)]);
         let actual = moves(&snapshot, &nodes);
         assert!(
@@ -102,10 +102,10 @@ fn addresses_leave_drained_and_failed_nodes_but_not_uncertain_ones() {
         );
         assert_eq!(snapshot.stranded(&nodes).len(), 2, "a and c");
     }
-    let mut nodes = all_serve();
+    let mut nodes = all_in_service();
     nodes.extend([
-        node("lb1", Standing::Doubtful("")),
-        node("lb3", Standing::Doubtful("")),
+        node("lb1", PublicationState::Uncertain("")),
+        node("lb3", PublicationState::Uncertain("")),
     ]);
     assert_eq!(
         moves(&snapshot, &nodes),
@@ -115,17 +115,17 @@ fn addresses_leave_drained_and_failed_nodes_but_not_uncertain_ones() {
 
 #[test]
 fn moves_use_distinct_free_targets() {
-    let roomy = reading(&[Some("lb1"), Some("lb1"), Some("lb2")], 3);
-    let mut nodes = all_serve();
+    let roomy = snapshot_with(&[Some("lb1"), Some("lb1"), Some("lb2")], 3);
+    let mut nodes = all_in_service();
     nodes.extend([
-        node("lb1", Standing::Draining),
-        node("lb3", Standing::Draining),
+        node("lb1", PublicationState::Draining),
+        node("lb3", PublicationState::Draining),
     ]);
     let moves = roomy.moves(&nodes);
     let to: BTreeSet<_> = moves.iter().map(|planned| planned.to.address).collect();
     assert_eq!((moves.len(), to.len()), (2, 2), "{moves:?}");
 
-    let full = reading(&[Some("lb1"), Some("lb2")], 1);
+    let full = snapshot_with(&[Some("lb1"), Some("lb2")], 1);
     assert!(full.moves(&nodes).is_empty(), "lb2 has no free private address");
     assert_eq!(
         full.stranded(&nodes),
@@ -136,15 +136,15 @@ fn moves_use_distinct_free_targets() {
 #[test]
 fn failover_obstacles_are_reported_in_advance() {
     let allocation_ids: BTreeSet<String> = ["a", "b", "x"].map(str::to_owned).into();
-    let mut snapshot = reading(&[Some("lb1"), None], 3);
-    let lost = snapshot.places.iter_mut();
+    let mut snapshot = snapshot_with(&[Some("lb1"), None], 3);
+    let lost = snapshot.private_addresses.iter_mut();
     for target in lost.filter(|target| target.instance == "i-lb3") {
         target.public = None;
     }
     snapshot
-        .places
+        .private_addresses
         .retain(|target| target.instance != "i-lb2" || target.is_primary);
-    let mut nodes = all_serve();
+    let mut nodes = all_in_service();
     let without_instance = Node {
         instance: None,
         ..nodes[&id("lb1")].clone()

@@ -3,18 +3,18 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use futures_util::future::try_join;
-use hafleet_aws::{MoveElasticIps, SourceError};
+use hafleet_aws::{ElasticIpApi, SourceError};
 use hafleet_cluster::View;
 
-use super::plan::Reading;
+use super::plan::Ec2Snapshot;
 use crate::instance::Ec2Instance;
 
 /// Returns the Elastic IPs with the allocation `ids`, and the private addresses of `instances`.
-pub(super) async fn read(
-    ec2: &dyn MoveElasticIps,
+pub(super) async fn read_snapshot(
+    ec2: &dyn ElasticIpApi,
     instances: Vec<Ec2Instance>,
     ids: &BTreeSet<String>,
-) -> Result<Reading, SourceError> {
+) -> Result<Ec2Snapshot, SourceError> {
     let mut regions: BTreeMap<Option<String>, BTreeSet<String>> = BTreeMap::new();
     for instance in instances {
         regions
@@ -22,7 +22,7 @@ pub(super) async fn read(
             .or_default()
             .insert(instance.id);
     }
-    let mut snapshot = Reading::default();
+    let mut snapshot = Ec2Snapshot::default();
     for (region, instances) in &regions {
         let region = region.as_deref();
         let (addresses, private_addresses) = try_join(
@@ -34,24 +34,24 @@ pub(super) async fn read(
         snapshot
             .addresses
             .extend(addresses.map(|address| (address.id.clone(), address)));
-        snapshot.places.extend(private_addresses);
+        snapshot.private_addresses.extend(private_addresses);
     }
     Ok(snapshot)
 }
 
 /// Checks with dry runs that this node may move the Elastic IPs with the allocation `ids`.
 pub(crate) async fn check_access(
-    ec2: &dyn MoveElasticIps,
+    ec2: &dyn ElasticIpApi,
     view: &View,
     ids: &BTreeSet<String>,
 ) -> Result<(), SourceError> {
     let instances = view
         .members
         .iter()
-        .filter_map(|member| Ec2Instance::of(&member.report));
-    let snapshot = read(ec2, instances.collect(), ids).await?;
+        .filter_map(|member| Ec2Instance::from_report(&member.report));
+    let snapshot = read_snapshot(ec2, instances.collect(), ids).await?;
     match snapshot.sample_move() {
-        Some((address, target)) => ec2.may_move(address, target).await,
+        Some((address, target)) => ec2.dry_run_move(address, target).await,
         None => Ok(()),
     }
 }

@@ -8,115 +8,115 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use hafleet_cluster::View;
-use hafleet_dataplane::{Networks, has_address, owner};
+use hafleet_dataplane::{Networks, has_address, address_owner};
 use hafleet_haproxy::is_in_use;
 use hafleet_kit::file;
-use hafleet_model::moving::{self, Cause, Fitness, Host, Order};
-use hafleet_model::report::{DataPlaneHealth, Had};
+use hafleet_model::floating_ip::{self, MoveReason, Eligibility, FailoverHost, FailoverOrder};
+use hafleet_model::report::{DataPlaneHealth, VipOwnership};
 use hafleet_model::{Document, DocumentKind, NodeId};
-use hafleet_state::{Activation, Fleet, Outcome, Pace, Reconcile, now_ms};
+use hafleet_state::{Activation, Fleet, Outcome, Schedule, Reconcile, now_ms};
 use parking_lot::Mutex;
 use tokio::sync::watch;
 use tokio::time::Instant;
 
-use super::files::{Files, by_address, put};
-use super::keepalived::{Reached, configuration, place};
+use super::files::{VrrpFiles, read_address_map, write_if_changed};
+use super::keepalived::{VrrpInstance, render_configuration, rank_priority};
 use crate::virtual_ip::status::holders_of;
 
 /// The interval bounds the delay before a VIP move is reported.
-pub const PACE: Pace = Pace::every_ms(500).backoff_ms(1_000, 10_000);
+pub const SCHEDULE: Schedule = Schedule::every_ms(500).backoff_ms(1_000, 10_000);
 /// VIPs are not rebalanced to a node until its supervisor has run for this long, in case it is in a crash loop.
-const PROVED: Duration = Duration::from_secs(10);
+const MIN_UPTIME_FOR_REBALANCE: Duration = Duration::from_secs(10);
 /// For this long after a VIP has moved, newer gossip may still correct the recorded cause.
-const CLEARING_MS: i64 = 10_000;
+const CAUSE_SETTLE_MS: i64 = 10_000;
 
 /// The polling interval while the spec has no VIPs.
-const IDLE: Duration = Duration::from_secs(60);
+const IDLE_INTERVAL: Duration = Duration::from_secs(60);
 
 /// The VIPs that this node cannot take over because no supervisor runs, as a comma-separated list for the node's
 /// conditions.
-pub type Trouble = Arc<Mutex<Option<String>>>;
+pub type UnsupervisedVips = Arc<Mutex<Option<String>>>;
 
 /// The last known state of a VIP on another node, kept to explain a later move to this node.
 #[derive(Debug, Clone)]
-struct Elsewhere {
+struct RemoteVip {
     holder: NodeId,
     /// The cause of a planned move to this node.
-    planned: Option<Cause>,
+    planned: Option<MoveReason>,
 }
 
 /// The control loop that configures keepalived and sets this node's VRRP priorities.
 pub struct VrrpController {
     fleet: Fleet,
-    files: Files,
-    trouble: Trouble,
+    files: VrrpFiles,
+    unsupervised: UnsupervisedVips,
     view: watch::Receiver<Arc<View>>,
     spec: watch::Receiver<Option<Arc<Document>>>,
-    overridden: watch::Receiver<Option<Arc<Document>>>,
+    overrides: watch::Receiver<Option<Arc<Document>>>,
     started_ms: i64,
     /// Whether the spec has no VIPs and the configuration for earlier VIPs has been removed.
     is_idle: bool,
     /// The time since which the supervisor has been seen running.
-    runs_since: Option<Instant>,
-    elsewhere: BTreeMap<IpAddr, Elsewhere>,
-    had: BTreeMap<IpAddr, Had>,
+    supervised_since: Option<Instant>,
+    remote: BTreeMap<IpAddr, RemoteVip>,
+    held: BTreeMap<IpAddr, VipOwnership>,
 }
 
 impl VrrpController {
     /// Creates the controller, which keeps its files in `data_dir`.
-    pub fn new(fleet: Fleet, data_dir: &Path, unsupervised: Trouble) -> Self {
-        let (cluster, files) = (&fleet.cluster, Files::of(data_dir));
+    pub fn new(fleet: Fleet, data_dir: &Path, unsupervised: UnsupervisedVips) -> Self {
+        let (cluster, files) = (&fleet.cluster, VrrpFiles::new(data_dir));
         Self {
             view: cluster.view(),
             spec: cluster.document(DocumentKind::Spec),
-            overridden: cluster.document(DocumentKind::Overrides),
+            overrides: cluster.document(DocumentKind::Overrides),
             fleet,
-            had: by_address(&files.causes()),
+            held: read_address_map(&files.causes_file()),
             files,
-            trouble: unsupervised,
+            unsupervised,
             started_ms: now_ms(),
             is_idle: false,
-            runs_since: None,
-            elsewhere: BTreeMap::new(),
+            supervised_since: None,
+            remote: BTreeMap::new(),
         }
     }
 
-    fn take_part(&mut self, desired: &[(IpAddr, u8)]) -> Result<(), String> {
+    fn sync_vips(&mut self, desired: &[(IpAddr, u8)]) -> Result<(), String> {
         let view = Arc::clone(&self.view.borrow_and_update());
         let networks = Networks::read();
         let vips = desired.iter().filter_map(|(address, id)| {
             let interface = networks.interface(*address)?.to_owned();
             let (address, id) = (*address, *id);
             // Skip a node's own address, which keepalived would remove from the interface.
-            owner(&view, address).is_none().then_some(Reached {
+            address_owner(&view, address).is_none().then_some(VrrpInstance {
                 address,
                 id,
                 interface,
             })
         });
         let vips: Vec<_> = vips.collect();
-        let write_result = self.tell_keepalived(&vips);
+        let write_result = self.write_configuration(&vips);
         let is_supervised = !vips.is_empty() && is_in_use(self.files.directory());
-        self.runs_since = is_supervised.then(|| self.runs_since.unwrap_or_else(Instant::now));
+        self.supervised_since = is_supervised.then(|| self.supervised_since.unwrap_or_else(Instant::now));
         let unsupervised = (!vips.is_empty() && !is_supervised).then(|| {
             let addresses = vips.iter().map(|vip| vip.address.to_string());
             addresses.collect::<Vec<_>>().join(", ")
         });
-        *self.trouble.lock() = unsupervised;
+        *self.unsupervised.lock() = unsupervised;
         write_result?;
-        let drained = self.fleet.overrides.holding().nodes;
+        let drained = self.fleet.overrides.unexpired().nodes;
         let drained: BTreeSet<_> = drained.into_keys().collect();
-        let hosts = hosts(&view, &drained);
-        self.had = self.had_now(&vips, &hosts);
+        let hosts = candidate_hosts(&view, &drained);
+        self.held = self.held_vips(&vips, &hosts);
         self.report(&vips);
-        self.take_places(&vips, &view, &hosts, drained.contains(&self.fleet.node))
+        self.update_ranks(&vips, &view, &hosts, drained.contains(&self.fleet.node))
             .map_err(|error| format!("cannot write the VRRP priorities: {error}"))
     }
 
-    fn tell_keepalived(&self, vips: &[Reached]) -> Result<(), String> {
+    fn write_configuration(&self, vips: &[VrrpInstance]) -> Result<(), String> {
         let path = self.files.configuration();
         let write = || -> io::Result<()> {
-            let mut obsolete = self.files.places();
+            let mut obsolete = self.files.ranked_addresses();
             obsolete.retain(|address| !vips.iter().any(|vip| vip.address == *address));
             if vips.is_empty() {
                 match file::remove(&path) {
@@ -124,75 +124,75 @@ impl VrrpController {
                     _ => {}
                 }
             } else {
-                file::make_directory(self.files.directory())?;
+                file::create_dir_all(self.files.directory())?;
                 for vip in vips {
-                    let file = self.files.place(vip.address);
+                    let file = self.files.rank_file(vip.address);
                     if !file.exists() {
-                        put(&file, place(None, false))?;
+                        write_if_changed(&file, rank_priority(None, false))?;
                     }
                 }
-                let text = configuration(&self.files, vips).map_err(io::Error::other)?;
-                put(&path, &text)?;
+                let text = render_configuration(&self.files, vips).map_err(io::Error::other)?;
+                write_if_changed(&path, &text)?;
             }
             obsolete.into_iter()
-                .try_for_each(|address| file::remove(&self.files.place(address)))
+                .try_for_each(|address| file::remove(&self.files.rank_file(address)))
         };
         write().map_err(|error| format!("{}: {error}", path.display()))
     }
 
     /// Returns the VIPs that this machine holds, with the time and cause of each move.
-    fn had_now(
+    fn held_vips(
         &self,
-        vips: &[Reached],
-        hosts: &BTreeMap<NodeId, Host<IpAddr>>,
-    ) -> BTreeMap<IpAddr, Had> {
-        let times: BTreeMap<IpAddr, i64> = by_address(&self.files.held());
+        vips: &[VrrpInstance],
+        hosts: &BTreeMap<NodeId, FailoverHost<IpAddr>>,
+    ) -> BTreeMap<IpAddr, VipOwnership> {
+        let times: BTreeMap<IpAddr, i64> = read_address_map(&self.files.held_file());
         let now_ms = now_ms();
         let held = vips.iter().filter(|vip| has_address(vip.address));
         let held = held.map(|vip| {
-            let recorded = self.had.get(&vip.address);
+            let recorded = self.held.get(&vip.address);
             let since_ms = times.get(&vip.address).copied();
             let since_ms = since_ms.or(recorded.map(|recorded| recorded.since_ms));
             let since_ms = since_ms.unwrap_or(now_ms);
             let recorded = recorded.filter(|recorded| recorded.since_ms == since_ms);
-            let is_settled = now_ms.saturating_sub(since_ms) > CLEARING_MS;
-            let cause = match (recorded, self.elsewhere.get(&vip.address)) {
+            let is_settled = now_ms.saturating_sub(since_ms) > CAUSE_SETTLE_MS;
+            let cause = match (recorded, self.remote.get(&vip.address)) {
                 (Some(recorded), _) if is_settled => recorded.cause.clone(),
-                (recorded, Some(remote)) => cause(remote, hosts, recorded),
+                (recorded, Some(remote)) => move_cause(remote, hosts, recorded),
                 (Some(recorded), None) => recorded.cause.clone(),
-                (None, None) if since_ms >= self.started_ms => Cause::Free.to_string(),
+                (None, None) if since_ms >= self.started_ms => MoveReason::Unassigned.to_string(),
                 (None, None) => String::new(),
             };
-            (vip.address, Had { since_ms, cause })
+            (vip.address, VipOwnership { since_ms, cause })
         });
         held.collect()
     }
 
-    fn report(&self, vips: &[Reached]) {
-        let is_stable = self.runs_since.is_some_and(|at| at.elapsed() >= PROVED);
+    fn report(&self, vips: &[VrrpInstance]) {
+        let is_stable = self.supervised_since.is_some_and(|at| at.elapsed() >= MIN_UPTIME_FOR_REBALANCE);
         let reported = vips.iter().filter_map(|vip| {
-            let held = self.had.get(&vip.address).cloned();
+            let held = self.held.get(&vip.address).cloned();
             (held.is_some() || is_stable).then_some((vip.address, held))
         });
         let reported: BTreeMap<_, _> = reported.collect();
         let view = self.view.borrow();
-        if view.own().is_none_or(|own| own.report.moving != reported) {
+        if view.local_member().is_none_or(|own| own.report.moving != reported) {
             drop(view);
-            self.fleet.cluster.report(|report| report.moving = reported);
+            self.fleet.cluster.update_report(|report| report.moving = reported);
         }
-        let text = serde_json::to_string(&self.had).unwrap_or_default();
-        if let Err(error) = put(&self.files.causes(), &text) {
+        let text = serde_json::to_string(&self.held).unwrap_or_default();
+        if let Err(error) = write_if_changed(&self.files.causes_file(), &text) {
             tracing::debug!(%error, "cannot record the causes of VIP moves; they will be unknown after a restart");
         }
     }
 
     /// Writes this node's rank for each VIP that has exactly one holder. With no holder or several, VRRP decides by the
     /// existing ranks.
-    fn take_places(
+    fn update_ranks(
         &mut self,
-        vips: &[Reached],
+        vips: &[VrrpInstance],
         view: &View,
-        hosts: &BTreeMap<NodeId, Host<IpAddr>>,
+        hosts: &BTreeMap<NodeId, FailoverHost<IpAddr>>,
         is_drained: bool,
     ) -> io::Result<()> {
         let mut holders = BTreeMap::new();
@@ -200,7 +200,7 @@ impl VrrpController {
             let others = holders_of(view, vip.address).filter(|member| !member.is_self);
             let ids = others.map(|member| &member.report.id);
             let local = self
-                .had
+                .held
                 .contains_key(&vip.address)
                 .then_some(&self.fleet.node);
             let ids: Vec<_> = ids.chain(local).cloned().collect();
@@ -209,27 +209,27 @@ impl VrrpController {
             }
         }
         let is_settled = holders.len() == vips.len();
-        let plan = moving::plan(hosts, &holders);
+        let plan = floating_ip::plan(hosts, &holders);
         for vip in vips {
             let ranking = plan.get(&vip.address);
             let holder = holders.get(&vip.address);
             if let Some(holder) = holder.filter(|holder| **holder != self.fleet.node) {
                 let planned = ranking.filter(|ranking| ranking.nodes.first() == Some(&self.fleet.node));
-                let remote = Elsewhere {
+                let remote = RemoteVip {
                     holder: holder.clone(),
                     planned: planned.and_then(|ranking| ranking.cause.clone()),
                 };
-                self.elsewhere.insert(vip.address, remote);
+                self.remote.insert(vip.address, remote);
             }
-            let is_due = |ranking: &&Order| {
-                holder.is_some() && (is_settled || !matches!(ranking.cause, Some(Cause::Balance(_))))
+            let is_due = |ranking: &&FailoverOrder| {
+                holder.is_some() && (is_settled || !matches!(ranking.cause, Some(MoveReason::Rebalance(_))))
             };
             let rank = match ranking.filter(is_due) {
                 Some(ranking) => ranking.nodes.iter().position(|node| *node == self.fleet.node),
                 None if is_drained => None,
                 None => continue,
             };
-            put(&self.files.place(vip.address), place(rank, is_drained))?;
+            write_if_changed(&self.files.rank_file(vip.address), rank_priority(rank, is_drained))?;
         }
         Ok(())
     }
@@ -242,23 +242,23 @@ impl Reconcile for VrrpController {
         tokio::select! {
             Ok(()) = self.view.changed(), if !self.is_idle => {}
             Ok(()) = self.spec.changed() => {}
-            Ok(()) = self.overridden.changed() => {}
+            Ok(()) = self.overrides.changed() => {}
             else => std::future::pending().await,
         }
     }
 
     async fn reconcile(&mut self, _: Activation) -> Outcome {
         self.spec.mark_unchanged();
-        self.overridden.mark_unchanged();
+        self.overrides.mark_unchanged();
         let Some(spec) = self.fleet.specs.newest() else {
-            return Outcome::Inert("there is no spec");
+            return Outcome::Idle("there is no spec");
         };
         let desired: Vec<_> = spec.spec.virtual_routers().collect();
         self.is_idle = desired.is_empty() && (self.is_idle || !self.files.configuration().exists());
         if self.is_idle {
-            return Outcome::later(IDLE, "the spec has no VIPs");
+            return Outcome::defer(IDLE_INTERVAL, "the spec has no VIPs");
         }
-        match self.take_part(&desired) {
+        match self.sync_vips(&desired) {
             Err(reason) => Outcome::Failed(reason),
             Ok(()) => Outcome::Done,
         }
@@ -266,41 +266,41 @@ impl Reconcile for VrrpController {
 }
 
 /// Explains why a VIP moved here from `previous`. `recorded` holds the cause that was already reported, if any.
-fn cause(
-    previous: &Elsewhere,
-    hosts: &BTreeMap<NodeId, Host<IpAddr>>,
-    recorded: Option<&Had>,
+fn move_cause(
+    previous: &RemoteVip,
+    hosts: &BTreeMap<NodeId, FailoverHost<IpAddr>>,
+    recorded: Option<&VipOwnership>,
 ) -> String {
     let holder = &previous.holder;
     let fitness = hosts
         .get(holder)
-        .map_or(Fitness::Silent, |host| host.fitness);
+        .map_or(Eligibility::Unreachable, |host| host.eligibility);
     match (&previous.planned, fitness, recorded) {
         (Some(planned), ..) => planned.to_string(),
-        (None, Fitness::Serves, Some(recorded)) => recorded.cause.clone(),
+        (None, Eligibility::InService, Some(recorded)) => recorded.cause.clone(),
         // keepalived detected the failure before gossip did.
-        (None, Fitness::Serves, None) => Cause::Unfit(holder.clone(), Fitness::Silent).to_string(),
-        (None, fitness, _) => Cause::Unfit(holder.clone(), fitness).to_string(),
+        (None, Eligibility::InService, None) => MoveReason::Ineligible(holder.clone(), Eligibility::Unreachable).to_string(),
+        (None, fitness, _) => MoveReason::Ineligible(holder.clone(), fitness).to_string(),
     }
 }
 
 /// Returns each member's fitness and the VIPs that it reports being able to hold.
-fn hosts(view: &View, drained: &BTreeSet<NodeId>) -> BTreeMap<NodeId, Host<IpAddr>> {
+fn candidate_hosts(view: &View, drained: &BTreeSet<NodeId>) -> BTreeMap<NodeId, FailoverHost<IpAddr>> {
     let members = view.members.iter().filter(|member| member.is_counted);
     let hosts = members.map(|member| {
         let report = &member.report;
         let fitness = match member.liveness.is_live() {
-            _ if drained.contains(&report.id) => Fitness::Drained,
-            false => Fitness::Silent,
+            _ if drained.contains(&report.id) => Eligibility::Drained,
+            false => Eligibility::Unreachable,
             // Only `Down` counts as a failure, because an agent that has just started has not reported HAProxy's health
             // yet.
-            true if report.data_plane.health == DataPlaneHealth::Down => Fitness::Fails,
-            true => Fitness::Serves,
+            true if report.data_plane.health == DataPlaneHealth::Down => Eligibility::Failing,
+            true => Eligibility::InService,
         };
-        let host = Host {
-            fitness,
-            reaches: report.moving.keys().copied().collect(),
-            room: usize::MAX,
+        let host = FailoverHost {
+            eligibility: fitness,
+            assignable: report.moving.keys().copied().collect(),
+            capacity: usize::MAX,
         };
         (report.id.clone(), host)
     });

@@ -8,14 +8,14 @@ use std::{fs, io};
 use hafleet_kit::file;
 use rustix::fs::FlockOperation;
 
-const PLACE: &str = "place-";
+const RANK_FILE_PREFIX: &str = "place-";
 
 /// The paths in the `vrrp` subdirectory of a node's data directory.
 #[derive(Debug, Clone)]
-pub(crate) struct Files(PathBuf);
+pub(crate) struct VrrpFiles(PathBuf);
 
-impl Files {
-    pub(crate) fn of(data_dir: &Path) -> Self {
+impl VrrpFiles {
+    pub(crate) fn new(data_dir: &Path) -> Self {
         Self(data_dir.join("vrrp"))
     }
 
@@ -30,31 +30,31 @@ impl Files {
     }
 
     /// Returns the path of the priority adjustment for HAProxy's health, which the supervisor writes.
-    pub(super) fn serves(&self) -> PathBuf {
+    pub(super) fn health_file(&self) -> PathBuf {
         self.0.join("serves")
     }
 
     /// Returns the path of the priority adjustment for the node's rank for `address`, which the agent writes.
-    pub(super) fn place(&self, address: IpAddr) -> PathBuf {
-        self.0.join(format!("{PLACE}{address}"))
+    pub(super) fn rank_file(&self, address: IpAddr) -> PathBuf {
+        self.0.join(format!("{RANK_FILE_PREFIX}{address}"))
     }
 
     /// Returns the VIPs that have a rank file.
-    pub(super) fn places(&self) -> Vec<IpAddr> {
+    pub(super) fn ranked_addresses(&self) -> Vec<IpAddr> {
         let files = fs::read_dir(&self.0).into_iter().flatten().flatten();
         let names = files.filter_map(|file| file.file_name().into_string().ok());
         names
-            .filter_map(|name| name.strip_prefix(PLACE)?.parse().ok())
+            .filter_map(|name| name.strip_prefix(RANK_FILE_PREFIX)?.parse().ok())
             .collect()
     }
 
     /// Returns the path at which the supervisor records each held VIP and when it was acquired, in Unix milliseconds.
-    pub(super) fn held(&self) -> PathBuf {
+    pub(super) fn held_file(&self) -> PathBuf {
         self.0.join("held.json")
     }
 
     /// Returns the path at which the agent records why each VIP moved here, so that the reason survives a restart.
-    pub(super) fn causes(&self) -> PathBuf {
+    pub(super) fn causes_file(&self) -> PathBuf {
         self.0.join("causes.json")
     }
 
@@ -62,8 +62,8 @@ impl Files {
     ///
     /// # Errors
     /// Fails with [`io::ErrorKind::WouldBlock`] if another supervisor holds the lock, or with any other I/O error.
-    pub(super) fn hold(&self) -> io::Result<fs::File> {
-        file::make_directory(&self.0)?;
+    pub(super) fn lock(&self) -> io::Result<fs::File> {
+        file::create_dir_all(&self.0)?;
         let lock = file::create(&self.0.join("lock"), file::PUBLIC)?;
         rustix::fs::flock(&lock, FlockOperation::NonBlockingLockExclusive)?;
         Ok(lock)
@@ -71,7 +71,7 @@ impl Files {
 }
 
 /// Writes `text` to `path` unless the file already contains it. Returns whether the file was written.
-pub(super) fn put(path: &Path, text: &str) -> io::Result<bool> {
+pub(super) fn write_if_changed(path: &Path, text: &str) -> io::Result<bool> {
     if fs::read(path).is_ok_and(|current| current == text.as_bytes()) {
         return Ok(false);
     }
@@ -80,7 +80,7 @@ pub(super) fn put(path: &Path, text: &str) -> io::Result<bool> {
 }
 
 /// Reads a JSON map keyed by IP address. A missing or invalid file yields an empty map.
-pub(super) fn by_address<T: serde::de::DeserializeOwned>(path: &Path) -> BTreeMap<IpAddr, T> {
+pub(super) fn read_address_map<T: serde::de::DeserializeOwned>(path: &Path) -> BTreeMap<IpAddr, T> {
     let text = fs::read(path).unwrap_or_default();
     serde_json::from_slice(&text).unwrap_or_default()
 }

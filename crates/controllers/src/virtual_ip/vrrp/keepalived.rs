@@ -6,17 +6,17 @@
 
 use std::net::IpAddr;
 
-use super::files::Files;
+use super::files::VrrpFiles;
 
 /// The priority adjustment for a healthy HAProxy. It is large enough to outrank every node without one.
-pub(super) const SERVES: &str = "128\n";
+pub(super) const HEALTHY_ADJUSTMENT: &str = "128\n";
 /// The priority of an unranked node without a healthy HAProxy. With any adjustments, the priority stays between 1 and
 /// 254.
-const PRIORITY: u8 = 60;
+const BASE_PRIORITY: u8 = 60;
 
 /// A VIP that this machine can hold.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(super) struct Reached {
+pub(super) struct VrrpInstance {
     pub(super) address: IpAddr,
     /// The virtual router ID (VRID).
     pub(super) id: u8,
@@ -27,7 +27,7 @@ pub(super) struct Reached {
 /// Returns the priority adjustment for the node's `rank` among the candidates for a VIP.
 ///
 /// The top ranks have distinct values, because nodes with equal priority would all claim the VIP when its holder fails.
-pub(super) fn place(place: Option<usize>, is_drained: bool) -> &'static str {
+pub(super) fn rank_priority(place: Option<usize>, is_drained: bool) -> &'static str {
     match place {
         _ if is_drained => "-50\n",
         Some(0) => "40\n",
@@ -42,7 +42,7 @@ pub(super) fn place(place: Option<usize>, is_drained: bool) -> &'static str {
 ///
 /// # Errors
 /// Fails if the directory's path contains characters that keepalived's syntax cannot express.
-pub(super) fn configuration(files: &Files, vips: &[Reached]) -> Result<String, String> {
+pub(super) fn render_configuration(files: &VrrpFiles, vips: &[VrrpInstance]) -> Result<String, String> {
     let directory = files.directory().display().to_string();
     if directory.contains(|c: char| c.is_control() || "\"\\$~!#".contains(c)) {
         return Err(format!(
@@ -55,10 +55,10 @@ pub(super) fn configuration(files: &Files, vips: &[Reached]) -> Result<String, S
     };
     let mut text = format!(
         "# Written by hafleet.\nglobal_defs {{\n    vrrp_garp_master_refresh 60\n}}\n{}",
-        track("serves", &files.serves())
+        track("serves", &files.health_file())
     );
     for vip in vips {
-        let Reached {
+        let VrrpInstance {
             address,
             id,
             interface,
@@ -66,7 +66,7 @@ pub(super) fn configuration(files: &Files, vips: &[Reached]) -> Result<String, S
         let family = if address.is_ipv4() { "v4" } else { "v6" };
         text.push_str(&track(
             &format!("place-{family}-{id}"),
-            &files.place(*address),
+            &files.rank_file(*address),
         ));
         text.push_str(&format!(
             "vrrp_instance address-{family}-{id} {{
@@ -74,7 +74,7 @@ pub(super) fn configuration(files: &Files, vips: &[Reached]) -> Result<String, S
     state BACKUP
     version 3
     virtual_router_id {id}
-    priority {PRIORITY}
+    priority {BASE_PRIORITY}
     advert_int 0.3
     virtual_ipaddress {{
         {address}
@@ -99,23 +99,23 @@ mod tests {
     #[test]
     fn priorities_stay_in_range_and_favor_healthy_nodes() {
         let number = |text: &str| text.trim().parse::<i32>().unwrap();
-        let base = i32::from(PRIORITY);
-        let adjustments = [Some(0), Some(3), Some(4), None].map(|rank| number(place(rank, false)));
+        let base = i32::from(BASE_PRIORITY);
+        let adjustments = [Some(0), Some(3), Some(4), None].map(|rank| number(rank_priority(rank, false)));
         assert_eq!(adjustments, [40, 10, 0, 0]);
-        let drained = number(place(Some(0), true));
+        let drained = number(rank_priority(Some(0), true));
         assert!(base + drained >= 1);
-        assert!(base + adjustments[0] + number(SERVES) <= 254);
-        assert!(base + drained + number(SERVES) > base + adjustments[0]);
+        assert!(base + adjustments[0] + number(HEALTHY_ADJUSTMENT) <= 254);
+        assert!(base + drained + number(HEALTHY_ADJUSTMENT) > base + adjustments[0]);
     }
 
     #[test]
     fn ipv4_and_ipv6_can_share_a_vrid() {
-        let vips = ["192.0.2.10", "2001:db8::a"].map(|address| Reached {
+        let vips = ["192.0.2.10", "2001:db8::a"].map(|address| VrrpInstance {
             address: address.parse().unwrap(),
             id: 10,
             interface: "eth0".into(),
         });
-        let text = configuration(&Files::of(Path::new("/var/lib/hafleet")), &vips).unwrap();
+        let text = render_configuration(&VrrpFiles::new(Path::new("/var/lib/hafleet")), &vips).unwrap();
         for line in [
             "file \"/var/lib/hafleet/vrrp/place-2001:db8::a\"",
             "vrrp_instance address-v4-10 {",
@@ -123,7 +123,7 @@ mod tests {
         ] {
             assert_eq!(text.matches(line).count(), 1, "{text}");
         }
-        let unquotable = Files::of(Path::new("/srv/\"\n}"));
-        assert!(configuration(&unquotable, &vips).is_err());
+        let unquotable = VrrpFiles::new(Path::new("/srv/\"\n}"));
+        assert!(render_configuration(&unquotable, &vips).is_err());
     }
 }

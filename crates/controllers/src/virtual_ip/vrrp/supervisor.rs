@@ -10,33 +10,33 @@ use std::{fs, io};
 
 use hafleet_dataplane::has_address;
 use hafleet_haproxy::ProcessId;
-use hafleet_haproxy::noted::{Answer, NotedHaproxy};
+use hafleet_haproxy::liveness::{Liveness, LivenessProbe};
 use hafleet_kit::{Backoff, file};
 use rustix::process::Signal;
 use tokio::process::{Child, Command};
 use tokio::signal::unix::{SignalKind, signal};
 use tokio::time::Instant;
 
-use super::files::{Files, by_address, put};
-use super::keepalived::SERVES;
+use super::files::{VrrpFiles, read_address_map, write_if_changed};
+use super::keepalived::HEALTHY_ADJUSTMENT;
 
 /// The interval at which the files, the machine's addresses and HAProxy are polled.
-const ROUND: Duration = Duration::from_millis(250);
+const POLL_INTERVAL: Duration = Duration::from_millis(250);
 /// An HAProxy that is absent for less than this is assumed to be restarting.
-const GONE_FOR: Duration = Duration::from_secs(1);
+const ABSENT_GRACE_PERIOD: Duration = Duration::from_secs(1);
 /// An HAProxy that is unresponsive for less than this is assumed to be busy.
-const SILENT_FOR: Duration = Duration::from_secs(3);
+const UNRESPONSIVE_GRACE_PERIOD: Duration = Duration::from_secs(3);
 /// A keepalived that exits after this uptime is restarted without backoff, because its VIPs stay on the interface until
 /// the restart.
-const PROVED: Duration = Duration::from_secs(3);
+const MIN_UPTIME_FOR_IMMEDIATE_RESTART: Duration = Duration::from_secs(3);
 /// How long keepalived may take to release its VIPs before it is killed.
-const PARTING: Duration = Duration::from_secs(3);
+const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// An error that stops the VRRP supervisor.
 #[derive(Debug, thiserror::Error)]
 pub enum VrrpError {
     #[error("another `hafleet agent vrrp` is already running for {0}; stop it first")]
-    Runs(String),
+    AlreadyRunning(String),
     /// Logging cannot be set up as the agent configuration specifies.
     #[error("{0}")]
     Log(String),
@@ -54,13 +54,13 @@ pub enum VrrpError {
 /// # Errors
 /// Fails if another supervisor is running, the VRRP directory is unusable, or keepalived cannot be started.
 pub async fn supervise(data_dir: &Path, haproxy_dir: &Path) -> Result<(), VrrpError> {
-    let files = Files::of(data_dir);
+    let files = VrrpFiles::new(data_dir);
     let file_error = |source| VrrpError::File {
         path: files.directory().display().to_string(),
         source,
     };
-    let lock = files.hold().map_err(|error| match error.kind() {
-        io::ErrorKind::WouldBlock => VrrpError::Runs(files.directory().display().to_string()),
+    let lock = files.lock().map_err(|error| match error.kind() {
+        io::ErrorKind::WouldBlock => VrrpError::AlreadyRunning(files.directory().display().to_string()),
         _ => file_error(error),
     });
     let _lock = lock?;
@@ -68,58 +68,58 @@ pub async fn supervise(data_dir: &Path, haproxy_dir: &Path) -> Result<(), VrrpEr
     let [Ok(terminate), Ok(interrupt)] = &mut signals else {
         return Err(file_error(io::Error::other("cannot install signal handlers")));
     };
-    forget_places(&files).map_err(file_error)?;
+    reset_ranks(&files).map_err(file_error)?;
     let mut keepalived = Keepalived::new(files.clone());
-    keepalived.clear_up().await;
-    let haproxy = NotedHaproxy::of(haproxy_dir);
+    keepalived.clean_up_stale_processes().await;
+    let haproxy = LivenessProbe::new(haproxy_dir);
     let result = tokio::select! {
-        ended = keepalived.look_after() => ended,
+        ended = keepalived.run() => ended,
         () = watch_haproxy(&files, haproxy) => Ok(()),
         _ = terminate.recv() => Ok(()),
         _ = interrupt.recv() => Ok(()),
     };
-    keepalived.end().await;
+    keepalived.stop().await;
     result
 }
 
 /// Resets the node's rank for each VIP, unless the node is drained.
 ///
 /// The ranks may have become stale while keepalived was down, and must not preempt a VIP's current holder.
-fn forget_places(files: &Files) -> io::Result<()> {
-    for address in files.places() {
-        let path = files.place(address);
+fn reset_ranks(files: &VrrpFiles) -> io::Result<()> {
+    for address in files.ranked_addresses() {
+        let path = files.rank_file(address);
         if !fs::read(&path)?.starts_with(b"-") {
-            put(&path, super::keepalived::place(None, false))?;
+            write_if_changed(&path, super::keepalived::rank_priority(None, false))?;
         }
     }
     Ok(())
 }
 
 /// Polls HAProxy and writes its health to a file that keepalived tracks.
-async fn watch_haproxy(files: &Files, mut haproxy: NotedHaproxy) {
+async fn watch_haproxy(files: &VrrpFiles, mut haproxy: LivenessProbe) {
     let mut last_healthy: Option<Instant> = None;
     loop {
-        let grace_period = match haproxy.ask().await {
-            Answer::Serves => {
+        let grace_period = match haproxy.probe().await {
+            Liveness::Serving => {
                 last_healthy = Some(Instant::now());
-                GONE_FOR
+                ABSENT_GRACE_PERIOD
             }
-            Answer::Nothing => SILENT_FOR,
-            Answer::Gone => GONE_FOR,
+            Liveness::Unresponsive => UNRESPONSIVE_GRACE_PERIOD,
+            Liveness::Gone => ABSENT_GRACE_PERIOD,
         };
         let serves = last_healthy.is_some_and(|last_healthy| last_healthy.elapsed() < grace_period);
-        match put(&files.serves(), if serves { SERVES } else { "0\n" }) {
+        match write_if_changed(&files.health_file(), if serves { HEALTHY_ADJUSTMENT } else { "0\n" }) {
             Ok(true) => tracing::info!(serves, "HAProxy"),
             Ok(false) => {}
             Err(error) => tracing::error!(%error, "cannot write HAProxy's health for keepalived"),
         }
-        tokio::time::sleep(ROUND).await;
+        tokio::time::sleep(POLL_INTERVAL).await;
     }
 }
 
 /// The supervised keepalived child process.
 struct Keepalived {
-    files: Files,
+    files: VrrpFiles,
     /// The process and the last configuration that it was given.
     running: Option<(Child, String)>,
     backoff: Backoff,
@@ -130,23 +130,23 @@ struct Keepalived {
 }
 
 impl Keepalived {
-    fn new(files: Files) -> Self {
+    fn new(files: VrrpFiles) -> Self {
         Self {
-            held: by_address(&files.held()),
+            held: read_address_map(&files.held_file()),
             files,
             running: None,
-            backoff: Backoff::new(ROUND, Duration::from_secs(10)),
+            backoff: Backoff::new(POLL_INTERVAL, Duration::from_secs(10)),
             started: Instant::now(),
             next_start: Instant::now(),
         }
     }
 
-    async fn look_after(&mut self) -> Result<(), VrrpError> {
+    async fn run(&mut self) -> Result<(), VrrpError> {
         loop {
             let desired = fs::read_to_string(self.files.configuration()).ok();
             match (&mut self.running, desired) {
                 (None, Some(desired)) if Instant::now() >= self.next_start => {
-                    self.clear_up().await;
+                    self.clean_up_stale_processes().await;
                     let child = self.command().spawn().map_err(VrrpError::Keepalived)?;
                     self.running = Some((child, desired));
                     self.started = Instant::now();
@@ -155,20 +155,20 @@ impl Keepalived {
                     loaded.clone_from(&desired);
                     self.reload().await;
                 }
-                (Some(_), None) => self.end().await,
+                (Some(_), None) => self.stop().await,
                 _ => {}
             }
-            self.note_held();
+            self.record_held_vips();
             let Some((child, _)) = &mut self.running else {
-                tokio::time::sleep(ROUND).await;
+                tokio::time::sleep(POLL_INTERVAL).await;
                 continue;
             };
-            if let Ok(status) = tokio::time::timeout(ROUND, child.wait()).await {
+            if let Ok(status) = tokio::time::timeout(POLL_INTERVAL, child.wait()).await {
                 // The next keepalived removes any VIPs that this one left on the interface.
                 tracing::error!(?status, "keepalived exited; restarting it");
                 self.running = None;
-                if self.started.elapsed() < PROVED {
-                    self.next_start = Instant::now() + self.backoff.failed();
+                if self.started.elapsed() < MIN_UPTIME_FOR_IMMEDIATE_RESTART {
+                    self.next_start = Instant::now() + self.backoff.next_delay();
                 } else {
                     self.backoff.reset();
                 }
@@ -218,9 +218,9 @@ impl Keepalived {
     }
 
     /// Stops keepalived, which releases its VIPs.
-    async fn end(&mut self) {
+    async fn stop(&mut self) {
         if let Some(process) = self.process() {
-            part_with(process).await;
+            terminate_process(process).await;
         }
         self.running = None;
     }
@@ -229,7 +229,7 @@ impl Keepalived {
     ///
     /// keepalived refuses to start while a PID file names any running process, which after a reboot may be an unrelated
     /// program.
-    async fn clear_up(&self) {
+    async fn clean_up_stale_processes(&self) {
         let configuration = self.files.configuration().into();
         for path in self.pid_files() {
             let stale = fs::read_to_string(&path).ok();
@@ -237,7 +237,7 @@ impl Keepalived {
             if let Some(stale) = stale
                 && stale.command_line().contains(&configuration)
             {
-                part_with(stale).await;
+                terminate_process(stale).await;
             }
             // The file usually does not exist. If it cannot be removed, keepalived reports that.
             let _ = file::remove(&path);
@@ -245,24 +245,24 @@ impl Keepalived {
     }
 
     /// Records which VIPs the machine holds, if that has changed.
-    fn note_held(&mut self) {
+    fn record_held_vips(&mut self) {
         let now = jiff::Timestamp::now().as_millisecond();
-        let addresses = self.files.places().into_iter();
+        let addresses = self.files.ranked_addresses().into_iter();
         let addresses = addresses.filter(|address| has_address(*address));
         let held: BTreeMap<_, _> = addresses
             .map(|address| (address, self.held.get(&address).copied().unwrap_or(now)))
             .collect();
         let text = serde_json::to_string(&held).unwrap_or_default();
-        if let Err(error) = put(&self.files.held(), &text) {
+        if let Err(error) = write_if_changed(&self.files.held_file(), &text) {
             tracing::error!(%error, "cannot record the VIPs that this machine holds");
         }
         self.held = held;
     }
 }
 
-async fn part_with(process: ProcessId) {
+async fn terminate_process(process: ProcessId) {
     let _ = process.signal(Signal::TERM);
-    if tokio::time::timeout(PARTING, process.ended())
+    if tokio::time::timeout(SHUTDOWN_TIMEOUT, process.wait_for_exit())
         .await
         .is_err()
     {

@@ -3,12 +3,12 @@
 use std::net::{IpAddr, Ipv6Addr};
 use std::time::Duration;
 
-use hafleet_discovery::{Found, SourceError, SourceSettings};
+use hafleet_discovery::{DiscoveredServer, SourceError, SourceSettings};
 use hafleet_model::spec::DnsRecord;
 use hickory_resolver::proto::rr::rdata::{CNAME, SRV};
 use hickory_resolver::proto::rr::{Name, RData};
 
-use super::RARELY;
+use super::NO_POLLING;
 use crate::watcher::SourceWatcher;
 use crate::fixture::{SETTINGS, Fixture};
 use crate::fixtures::DnsFixture;
@@ -19,20 +19,20 @@ async fn fixture() -> DnsFixture {
     DnsFixture::start().await.unwrap()
 }
 
-fn asking(fixture: &DnsFixture, record: DnsRecord, settings: SourceSettings) -> SourceWatcher {
+fn watch_records(fixture: &DnsFixture, record: DnsRecord, settings: SourceSettings) -> SourceWatcher {
     // The name is treated as fully qualified even without a trailing dot.
-    SourceWatcher::running(Box::new(fixture.asking("app.test", record, settings)))
+    SourceWatcher::spawn(Box::new(fixture.source_for("app.test", record, settings)))
 }
 
 fn name(text: &str) -> Name {
     Name::from_ascii(text).unwrap()
 }
 
-fn v4(number: u8) -> RData {
+fn a_record(number: u8) -> RData {
     RData::from(IpAddr::from([192, 0, 2, number]))
 }
 
-fn ids(servers: &[Found]) -> Vec<&str> {
+fn ids(servers: &[DiscoveredServer]) -> Vec<&str> {
     servers.iter().map(|server| server.id.as_str()).collect()
 }
 
@@ -40,36 +40,36 @@ fn ids(servers: &[Found]) -> Vec<&str> {
 async fn truncated_reply_is_retried_over_tcp() {
     let fixture = fixture().await;
     let records = (0..=255).map(|number| RData::from(IpAddr::from([198, 51, 100, number])));
-    fixture.write(NAME, 1, records.collect());
-    let mut watcher = asking(&fixture, DnsRecord::A, SETTINGS);
+    fixture.set_records(NAME, 1, records.collect());
+    let mut watcher = watch_records(&fixture, DnsRecord::A, SETTINGS);
     let response = watcher.next().await.result.unwrap();
-    assert_eq!(response.found.len(), 256);
-    assert!(fixture.zone.lock().unwrap().by_tcp > 0);
+    assert_eq!(response.servers.len(), 256);
+    assert!(fixture.zone.lock().unwrap().tcp_queries > 0);
     watcher.stop().await;
 }
 
 #[tokio::test]
 async fn response_is_independent_of_record_order() {
     let fixture = fixture().await;
-    fixture.write(NAME, 1, vec![v4(1), v4(2), v4(3)]);
-    let mut watcher = asking(&fixture, DnsRecord::A, SETTINGS);
+    fixture.set_records(NAME, 1, vec![a_record(1), a_record(2), a_record(3)]);
+    let mut watcher = watch_records(&fixture, DnsRecord::A, SETTINGS);
     let first = watcher.next().await.result.unwrap();
-    fixture.write(NAME, 1, vec![v4(3), v4(1), v4(2), v4(1)]);
+    fixture.set_records(NAME, 1, vec![a_record(3), a_record(1), a_record(2), a_record(1)]);
     watcher.next().await;
     let second = watcher.next().await.result.unwrap();
     assert_eq!(first, second);
-    assert_eq!(ids(&first.found), ["192.0.2.1", "192.0.2.2", "192.0.2.3"]);
+    assert_eq!(ids(&first.servers), ["192.0.2.1", "192.0.2.2", "192.0.2.3"]);
     watcher.stop().await;
 }
 
 #[tokio::test]
 async fn responses_are_never_cached() {
     let fixture = fixture().await;
-    fixture.write(NAME, 86_400, vec![v4(1)]);
-    let mut watcher = asking(&fixture, DnsRecord::A, SETTINGS);
+    fixture.set_records(NAME, 86_400, vec![a_record(1)]);
+    let mut watcher = watch_records(&fixture, DnsRecord::A, SETTINGS);
     for count in 1..=3 {
         watcher.next().await;
-        assert!(fixture.zone.lock().unwrap().by_udp >= count);
+        assert!(fixture.zone.lock().unwrap().udp_queries >= count);
     }
     watcher.stop().await;
 }
@@ -77,12 +77,12 @@ async fn responses_are_never_cached() {
 #[tokio::test]
 async fn polls_when_the_ttl_expires_but_at_most_once_per_second() {
     let fixture = fixture().await;
-    fixture.write(NAME, 0, vec![v4(1)]);
-    let mut watcher = asking(&fixture, DnsRecord::A, RARELY);
+    fixture.set_records(NAME, 0, vec![a_record(1)]);
+    let mut watcher = watch_records(&fixture, DnsRecord::A, NO_POLLING);
     for ttl in [2, 0] {
         watcher.next().await;
         let polled_at = watcher.history.last().unwrap().at;
-        fixture.write(NAME, ttl, vec![v4(1)]);
+        fixture.set_records(NAME, ttl, vec![a_record(1)]);
         assert!(watcher.next().await.at - polled_at >= Duration::from_secs(1));
     }
     watcher.stop().await;
@@ -92,28 +92,28 @@ async fn polls_when_the_ttl_expires_but_at_most_once_per_second() {
 async fn follows_cname_chains() {
     let fixture = fixture().await;
     let alias = |target| vec![RData::CNAME(CNAME(name(target)))];
-    fixture.write(NAME, 1, alias("one.test."));
-    fixture.write("one.test.", 1, alias("two.test."));
-    fixture.write("two.test.", 1, vec![v4(7)]);
-    let mut watcher = asking(&fixture, DnsRecord::A, SETTINGS);
+    fixture.set_records(NAME, 1, alias("one.test."));
+    fixture.set_records("one.test.", 1, alias("two.test."));
+    fixture.set_records("two.test.", 1, vec![a_record(7)]);
+    let mut watcher = watch_records(&fixture, DnsRecord::A, SETTINGS);
     let response = watcher.next().await.result.unwrap();
-    assert_eq!(ids(&response.found), ["192.0.2.7"]);
-    fixture.write("two.test.", 1, alias("app.test."));
-    let error = watcher.until_error().await;
+    assert_eq!(ids(&response.servers), ["192.0.2.7"]);
+    fixture.set_records("two.test.", 1, alias("app.test."));
+    let error = watcher.wait_for_error().await;
     assert!(matches!(error, SourceError::Malformed { .. }), "{error}");
-    fixture.write("two.test.", 1, Vec::new());
-    let empty = watcher.until(|update| update.result.is_ok()).await;
-    assert_eq!(empty.result.unwrap().found, []);
+    fixture.set_records("two.test.", 1, Vec::new());
+    let empty = watcher.wait_for(|update| update.result.is_ok()).await;
+    assert_eq!(empty.result.unwrap().servers, []);
     watcher.stop().await;
 }
 
 #[tokio::test]
 async fn resolves_aaaa_records() {
     let fixture = fixture().await;
-    fixture.write(NAME, 1, vec![RData::from(Ipv6Addr::LOCALHOST)]);
-    let mut watcher = asking(&fixture, DnsRecord::Aaaa, SETTINGS);
+    fixture.set_records(NAME, 1, vec![RData::from(Ipv6Addr::LOCALHOST)]);
+    let mut watcher = watch_records(&fixture, DnsRecord::Aaaa, SETTINGS);
     let response = watcher.next().await.result.unwrap();
-    assert_eq!(ids(&response.found), ["::1"]);
+    assert_eq!(ids(&response.servers), ["::1"]);
     watcher.stop().await;
 }
 
@@ -128,16 +128,16 @@ async fn srv_targets_are_resolved_to_servers() {
         srv(1, 5, "none.test."),
         srv(2, 9, "later.test."),
     ];
-    fixture.write(NAME, 1, records);
-    fixture.write("one.test.", 1, vec![v4(1)]);
-    fixture.write("one.test.", 1, vec![RData::from(Ipv6Addr::LOCALHOST)]);
-    fixture.write("two.test.", 1, vec![v4(3), v4(2)]);
-    fixture.write("v6.test.", 1, vec![RData::from(Ipv6Addr::LOCALHOST)]);
-    fixture.write("later.test.", 1, vec![v4(9)]);
-    let mut watcher = asking(&fixture, DnsRecord::Srv, SETTINGS);
+    fixture.set_records(NAME, 1, records);
+    fixture.set_records("one.test.", 1, vec![a_record(1)]);
+    fixture.set_records("one.test.", 1, vec![RData::from(Ipv6Addr::LOCALHOST)]);
+    fixture.set_records("two.test.", 1, vec![a_record(3), a_record(2)]);
+    fixture.set_records("v6.test.", 1, vec![RData::from(Ipv6Addr::LOCALHOST)]);
+    fixture.set_records("later.test.", 1, vec![a_record(9)]);
+    let mut watcher = watch_records(&fixture, DnsRecord::Srv, SETTINGS);
     let response = watcher.next().await.result.unwrap();
     let servers: Vec<_> = response
-        .found
+        .servers
         .iter()
         .map(|server| {
             (
@@ -155,6 +155,6 @@ async fn srv_targets_are_resolved_to_servers() {
     ];
     let expected = expected.map(|(id, ip, weight)| (id, ip.to_owned(), Some(weight)));
     assert_eq!(servers, expected);
-    assert_eq!(response.left_out[0].what, "none.test:80");
+    assert_eq!(response.skipped[0].name, "none.test:80");
     watcher.stop().await;
 }

@@ -1,32 +1,32 @@
 //! Tests with unhealthy containers and failing Docker engines.
 
 use hafleet_discovery::docker::{DockerEngine, DockerSource};
-use hafleet_discovery::source::Reading;
-use hafleet_discovery::{AddressKind, Condition, SourceError};
+use hafleet_discovery::source::SourceUpdate;
+use hafleet_discovery::{AddressKind, Readiness, SourceError};
 use tempfile::TempDir;
 
-use super::RARELY;
-use crate::watcher::{SourceWatcher, has};
+use super::NO_POLLING;
+use crate::watcher::{SourceWatcher, has_servers};
 use crate::fixture::{SETTINGS, Fixture, start};
 use crate::fixtures::{DockerFixture, DockerProxy};
 
 /// Starts a source whose poll interval is so long that only events trigger updates.
-fn listening(fixture: &DockerFixture) -> SourceWatcher {
-    SourceWatcher::running(fixture.source(RARELY))
+fn watch_events(fixture: &DockerFixture) -> SourceWatcher {
+    SourceWatcher::spawn(fixture.source(NO_POLLING))
 }
 
-fn condition(update: &Reading) -> Option<Condition> {
-    let server = update.result.as_ref().ok()?.found.first()?;
-    Some(server.condition)
+fn readiness(update: &SourceUpdate) -> Option<Readiness> {
+    let server = update.result.as_ref().ok()?.servers.first()?;
+    Some(server.readiness)
 }
 
-fn left_out(update: &Reading) -> Vec<&str> {
+fn skipped_names(update: &SourceUpdate) -> Vec<&str> {
     let skipped = update
         .result
         .as_ref()
-        .map(|response| response.left_out.as_slice());
+        .map(|response| response.skipped.as_slice());
     let skipped = skipped.unwrap_or_default().iter();
-    skipped.map(|item| item.what.as_str()).collect()
+    skipped.map(|item| item.name.as_str()).collect()
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -34,17 +34,17 @@ async fn readiness_follows_the_container_health_check() {
     let Some(fixture) = start::<DockerFixture>().await else {
         return;
     };
-    let flags = fixture.home().join("flags");
+    let flags = fixture.temp_dir().join("flags");
     std::fs::create_dir(&flags).unwrap();
     let mount = format!("--volume={}:/flags", flags.display());
-    let mut watcher = listening(&fixture);
+    let mut watcher = watch_events(&fixture);
     fixture.run("server-1", &["hafleet.backend=web"], &[&mount], "checked");
-    let has_readiness = |expected| move |update: &Reading| condition(update) == Some(expected);
-    watcher.until(has_readiness(Condition::SetAside)).await;
+    let has_readiness = |expected| move |update: &SourceUpdate| readiness(update) == Some(expected);
+    watcher.wait_for(has_readiness(Readiness::OutOfService)).await;
     std::fs::write(flags.join("well"), "").unwrap();
-    watcher.until(has_readiness(Condition::InService)).await;
+    watcher.wait_for(has_readiness(Readiness::InService)).await;
     std::fs::remove_file(flags.join("well")).unwrap();
-    watcher.until(has_readiness(Condition::SetAside)).await;
+    watcher.wait_for(has_readiness(Readiness::OutOfService)).await;
     watcher.stop().await;
 }
 
@@ -55,21 +55,21 @@ async fn paused_stopped_and_mislabelled_containers_are_not_servers() {
     };
     fixture.add(1).await;
     fixture.add(2).await;
-    let mut watcher = listening(&fixture);
-    watcher.until_numbers::<DockerFixture>(&[1, 2]).await;
+    let mut watcher = watch_events(&fixture);
+    watcher.wait_for_servers::<DockerFixture>(&[1, 2]).await;
     fixture.docker(&["pause", "server-1"]);
-    watcher.until(|update| left_out(update) == ["server-1"]).await;
+    watcher.wait_for(|update| skipped_names(update) == ["server-1"]).await;
     fixture.docker(&["unpause", "server-1"]);
-    watcher.until_numbers::<DockerFixture>(&[1, 2]).await;
+    watcher.wait_for_servers::<DockerFixture>(&[1, 2]).await;
     fixture.docker(&["stop", "--time=0", "server-1"]);
-    watcher.until_numbers::<DockerFixture>(&[2]).await;
+    watcher.wait_for_servers::<DockerFixture>(&[2]).await;
     fixture.docker(&["start", "server-1"]);
-    watcher.until_numbers::<DockerFixture>(&[1, 2]).await;
+    watcher.wait_for_servers::<DockerFixture>(&[1, 2]).await;
     let labels = ["hafleet.backend=web", "hafleet.port=http"];
     fixture.run("wrong", &labels, &[], "test");
     fixture.run("another", &["other=1"], &[], "test");
-    let last_update = watcher.until(|update| left_out(update) == ["wrong"]).await;
-    assert!(has::<DockerFixture>(&last_update, &[1, 2]), "{last_update:?}");
+    let last_update = watcher.wait_for(|update| skipped_names(update) == ["wrong"]).await;
+    assert!(has_servers::<DockerFixture>(&last_update, &[1, 2]), "{last_update:?}");
     watcher.stop().await;
 }
 
@@ -82,10 +82,10 @@ async fn reports_each_network_and_skips_host_networking() {
     fixture.change(1).await;
     let labels = ["hafleet.backend=web"];
     fixture.run("hosts", &labels, &["--network=host"], "test");
-    let mut watcher = listening(&fixture);
+    let mut watcher = watch_events(&fixture);
     let first = watcher.next().await;
-    assert_eq!(left_out(&first), ["hosts"]);
-    let server = first.result.unwrap().found.remove(0);
+    assert_eq!(skipped_names(&first), ["hosts"]);
+    let server = first.result.unwrap().servers.remove(0);
     let networks = ["bridge", "more"].map(|name| AddressKind::Network(name.into()));
     let kinds: Vec<_> = server
         .addresses
@@ -98,26 +98,26 @@ async fn reports_each_network_and_skips_host_networking() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn lost_containers_are_removed_only_after_the_engine_restarts() {
-    let Ok(mut fixture) = DockerFixture::that_loses_containers().await else {
+    let Ok(mut fixture) = DockerFixture::without_live_restore().await else {
         return;
     };
     fixture.add(1).await;
-    let mut watcher = SourceWatcher::of(&fixture);
-    watcher.until_numbers::<DockerFixture>(&[1]).await;
-    fixture.break_down().await;
-    let error = watcher.until_error().await;
+    let mut watcher = SourceWatcher::for_fixture(&fixture);
+    watcher.wait_for_servers::<DockerFixture>(&[1]).await;
+    fixture.start_outage().await;
+    let error = watcher.wait_for_error().await;
     assert!(matches!(error, SourceError::Unreachable { .. }), "{error}");
     let before = watcher.next().await.count;
-    fixture.mend().await;
-    watcher.until_numbers::<DockerFixture>(&[]).await;
+    fixture.recover().await;
+    watcher.wait_for_servers::<DockerFixture>(&[]).await;
     let before_restart = watcher.history.iter().filter(|update| update.count <= before);
     assert!(
         before_restart
             .filter(|update| update.result.is_ok())
-            .all(|update| found(update) == 1)
+            .all(|update| server_count(update) == 1)
     );
     fixture.add(2).await;
-    watcher.until_numbers::<DockerFixture>(&[2]).await;
+    watcher.wait_for_servers::<DockerFixture>(&[2]).await;
     watcher.stop().await;
 }
 
@@ -127,20 +127,20 @@ async fn frozen_engine_is_an_error_within_the_interval() {
         return;
     };
     fixture.add(1).await;
-    let mut watcher = SourceWatcher::of(&fixture);
-    watcher.until_numbers::<DockerFixture>(&[1]).await;
+    let mut watcher = SourceWatcher::for_fixture(&fixture);
+    watcher.wait_for_servers::<DockerFixture>(&[1]).await;
     fixture.signal("STOP");
     for _ in 0..2 {
-        let error = watcher.until_error().await;
+        let error = watcher.wait_for_error().await;
         assert!(matches!(error, SourceError::Unreachable { .. }), "{error}");
     }
     fixture.signal("CONT");
-    watcher.until_numbers::<DockerFixture>(&[1]).await;
+    watcher.wait_for_servers::<DockerFixture>(&[1]).await;
     watcher.stop().await;
 }
 
-fn found(update: &Reading) -> usize {
-    update.result.as_ref().map_or(0, |response| response.found.len())
+fn server_count(update: &SourceUpdate) -> usize {
+    update.result.as_ref().map_or(0, |response| response.servers.len())
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -154,8 +154,8 @@ async fn missing_or_insecure_endpoint_is_an_error() {
         ),
     ] {
         let source = DockerSource::new(engine, SETTINGS);
-        let mut watcher = SourceWatcher::running(Box::new(source));
-        let error = watcher.until_error().await.to_string();
+        let mut watcher = SourceWatcher::spawn(Box::new(source));
+        let error = watcher.wait_for_error().await.to_string();
         assert!(error.contains(fragment), "{error}");
         watcher.stop().await;
     }
@@ -168,11 +168,11 @@ async fn connects_over_loopback_tcp_and_mutual_tls() {
     };
     fixture.add(1).await;
     let plain = DockerProxy::plain(fixture.socket()).await;
-    let tls = DockerProxy::with_tls(fixture.socket(), fixture.home()).await;
-    let file = |name| fixture.home().join(name);
+    let tls = DockerProxy::with_tls(fixture.socket(), fixture.temp_dir()).await;
+    let file = |name| fixture.temp_dir().join(name);
     let with_key = |key| DockerEngine::Tls {
         address: tls.address.to_string(),
-        authority: file("ca.pem"),
+        ca: file("ca.pem"),
         certificate: file("client.pem"),
         key: file(key),
     };
@@ -180,14 +180,14 @@ async fn connects_over_loopback_tcp_and_mutual_tls() {
         DockerEngine::Loopback(plain.address),
         with_key("client.key"),
     ] {
-        let source = DockerSource::new(engine, RARELY);
-        let mut watcher = SourceWatcher::running(Box::new(source));
+        let source = DockerSource::new(engine, NO_POLLING);
+        let mut watcher = SourceWatcher::spawn(Box::new(source));
         let first = watcher.next().await;
-        assert!(has::<DockerFixture>(&first, &[1]), "{first:?}");
+        assert!(has_servers::<DockerFixture>(&first, &[1]), "{first:?}");
         fixture.docker(&["pause", "server-1"]);
-        watcher.until_numbers::<DockerFixture>(&[]).await;
+        watcher.wait_for_servers::<DockerFixture>(&[]).await;
         fixture.docker(&["unpause", "server-1"]);
-        watcher.until_numbers::<DockerFixture>(&[1]).await;
+        watcher.wait_for_servers::<DockerFixture>(&[1]).await;
         watcher.stop().await;
     }
     let mut invalid_certificate = with_key("client.key");
@@ -196,8 +196,8 @@ async fn connects_over_loopback_tcp_and_mutual_tls() {
     }
     for engine in [with_key("none.key"), invalid_certificate] {
         let source = DockerSource::new(engine, SETTINGS);
-        let mut watcher = SourceWatcher::running(Box::new(source));
-        watcher.until_error().await;
+        let mut watcher = SourceWatcher::spawn(Box::new(source));
+        watcher.wait_for_error().await;
         watcher.stop().await;
     }
 }

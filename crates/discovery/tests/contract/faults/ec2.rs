@@ -3,39 +3,39 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use hafleet_aws::{AskEc2, Ec2Settings, InstanceQuery, StaticKey};
+use hafleet_aws::{Ec2Api, Ec2Settings, InstanceQuery, StaticKey};
 use hafleet_discovery::ec2::Ec2Source;
-use hafleet_discovery::source::Reading;
+use hafleet_discovery::source::SourceUpdate;
 use hafleet_discovery::{
-    AddressKind, Answer, Answers, Condition, Source as _, SourceError, SourceSettings,
+    AddressKind, SourceResponse, ResponseSender, Readiness, Source as _, SourceError, SourceSettings,
 };
 use tokio::sync::watch;
 use tokio::task::JoinHandle;
 use tokio::time::{Instant, timeout};
 use tokio_util::sync::CancellationToken;
 
-use crate::aws::{Cloud, Fault, KEY, REGION};
+use crate::aws::{MockAws, AwsFault, ACCESS_KEY_ID, REGION};
 
 /// How long a test waits for an expected event.
-const DEADLINE: Duration = Duration::from_secs(60);
+const WAIT_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// A handle to a source task.
-struct Asked {
-    said: watch::Receiver<Option<Reading>>,
+struct RunningSource {
+    updates: watch::Receiver<Option<SourceUpdate>>,
     stop: CancellationToken,
     task: JoinHandle<()>,
 }
 
-fn client(cloud: &Cloud) -> Arc<dyn AskEc2> {
+fn client(cloud: &MockAws) -> Arc<dyn Ec2Api> {
     hafleet_ec2::connect(settings(cloud))
 }
 
-fn settings(cloud: &Cloud) -> Ec2Settings {
+fn settings(cloud: &MockAws) -> Ec2Settings {
     Ec2Settings {
         endpoint: Some(cloud.endpoint()),
         region: Some(REGION.into()),
         key: Some(StaticKey {
-            id: KEY.into(),
+            id: ACCESS_KEY_ID.into(),
             secret: "nobody checks it".into(),
         }),
         attempts: Some(1),
@@ -50,58 +50,58 @@ fn group(name: &str) -> InstanceQuery {
     }
 }
 
-fn ask(client: &Arc<dyn AskEc2>, query: InstanceQuery, interval: Duration) -> Asked {
+fn start_source(client: &Arc<dyn Ec2Api>, query: InstanceQuery, interval: Duration) -> RunningSource {
     let stop = CancellationToken::new();
-    let (sender, updates) = Answers::new(stop.clone());
+    let (sender, updates) = ResponseSender::new(stop.clone());
     let settings = SourceSettings {
         interval,
         ..SourceSettings::default()
     };
     let source = Box::new(Ec2Source::new(Arc::clone(client), query, settings));
     let task = tokio::spawn(source.run(sender));
-    Asked { said: updates, stop, task }
+    RunningSource { updates, stop, task }
 }
 
-impl Asked {
+impl RunningSource {
     /// Waits for a result that satisfies `predicate`, starting with the latest one.
-    async fn until(
+    async fn wait_for(
         &mut self,
-        predicate: impl Fn(&Result<Answer, SourceError>) -> bool,
-    ) -> Result<Answer, SourceError> {
+        predicate: impl Fn(&Result<SourceResponse, SourceError>) -> bool,
+    ) -> Result<SourceResponse, SourceError> {
         let update = self
-            .said
+            .updates
             .wait_for(|update| update.as_ref().is_some_and(|update| predicate(&update.result)));
-        let update = timeout(DEADLINE, update).await.expect("the expected update should arrive");
+        let update = timeout(WAIT_TIMEOUT, update).await.expect("the expected update should arrive");
         update.expect("the source should keep running").clone().unwrap().result
     }
 
-    async fn until_found(&mut self, ids: &[&str]) -> Answer {
+    async fn wait_for_ids(&mut self, ids: &[&str]) -> SourceResponse {
         let mut ids = ids.to_vec();
         ids.sort_unstable();
-        let has_ids = |result: &Result<Answer, _>| {
-            let servers = result.as_ref().map(|response| &response.found);
+        let has_ids = |result: &Result<SourceResponse, _>| {
+            let servers = result.as_ref().map(|response| &response.servers);
             servers.is_ok_and(|server| server.iter().map(|server| &server.id).eq(&ids))
         };
-        self.until(has_ids).await.unwrap()
+        self.wait_for(has_ids).await.unwrap()
     }
 
-    async fn end(self) {
+    async fn stop(self) {
         self.stop.cancel();
         let joined = timeout(Duration::from_secs(2), self.task).await;
         joined.expect("the source should stop promptly").expect("the source should not panic");
     }
 }
 
-const SOON: Duration = Duration::from_millis(200);
+const SHORT_INTERVAL: Duration = Duration::from_millis(200);
 
 #[tokio::test]
 async fn discovers_instances_and_their_changes() {
-    let cloud = Cloud::start();
-    let web = cloud.add_group("web");
-    let first = cloud.add(&web, &[("port", "81")]);
-    let mut running = ask(&client(&cloud), group("web"), SOON);
-    let response = running.until_found(&[&first]).await;
-    let server = &response.found[0];
+    let cloud = MockAws::start();
+    let web = cloud.add_security_group("web");
+    let first = cloud.launch_instance(&web, &[("port", "81")]);
+    let mut running = start_source(&client(&cloud), group("web"), SHORT_INTERVAL);
+    let response = running.wait_for_ids(&[&first]).await;
+    let server = &response.servers[0];
     assert_eq!(server.labels["port"], "81");
     assert_eq!(
         (server.port, server.weight),
@@ -109,7 +109,7 @@ async fn discovers_instances_and_their_changes() {
         "the source should not interpret tags"
     );
     assert_eq!(server.zone.as_deref(), Some("eu-west-1a"));
-    assert_eq!(server.condition, Condition::InService);
+    assert_eq!(server.readiness, Readiness::InService);
     let kinds: Vec<_> = server
         .addresses
         .iter()
@@ -118,162 +118,162 @@ async fn discovers_instances_and_their_changes() {
     assert_eq!(kinds, [&AddressKind::Private, &AddressKind::Public]);
     assert_eq!(server.addresses[0].ip.to_string(), cloud.private_ip(&first));
 
-    let second = cloud.add(&web, &[]);
-    running.until_found(&[&first, &second]).await;
-    cloud.change(&first, "port", "82");
+    let second = cloud.launch_instance(&web, &[]);
+    running.wait_for_ids(&[&first, &second]).await;
+    cloud.set_tag(&first, "port", "82");
     running
-        .until(|result| {
+        .wait_for(|result| {
             result.as_ref().is_ok_and(|response| {
                 response
-                    .found
+                    .servers
                     .iter()
                     .any(|server| server.labels.get("port").is_some_and(|port| port == "82"))
             })
         })
         .await
         .unwrap();
-    cloud.remove(&[&first]);
-    running.until_found(&[&second]).await;
-    cloud.stop(&[&second]);
-    running.until_found(&[]).await;
-    running.end().await;
+    cloud.terminate_instances(&[&first]);
+    running.wait_for_ids(&[&second]).await;
+    cloud.stop_instances(&[&second]);
+    running.wait_for_ids(&[]).await;
+    running.stop().await;
 }
 
 #[tokio::test]
 async fn classifies_each_fault_and_recovers() {
-    let cloud = Cloud::start();
-    let instance = cloud.add(&cloud.add_group("web"), &[]);
-    cloud.break_down();
-    let mut running = ask(&client(&cloud), group("web"), SOON);
-    let error = running.until(Result::is_err).await.unwrap_err();
+    let cloud = MockAws::start();
+    let instance = cloud.launch_instance(&cloud.add_security_group("web"), &[]);
+    cloud.start_outage();
+    let mut running = start_source(&client(&cloud), group("web"), SHORT_INTERVAL);
+    let error = running.wait_for(Result::is_err).await.unwrap_err();
     assert!(
         matches!(error, SourceError::Unreachable { .. }),
         "{error:?}"
     );
-    cloud.mend();
-    running.until_found(&[&instance]).await;
-    type Is = fn(&SourceError) -> bool;
-    let faults: [(Fault, Is); 4] = [
-        (Fault::Down, |error| {
+    cloud.clear_fault();
+    running.wait_for_ids(&[&instance]).await;
+    type ErrorPredicate = fn(&SourceError) -> bool;
+    let faults: [(AwsFault, ErrorPredicate); 4] = [
+        (AwsFault::Down, |error| {
             matches!(error, SourceError::Unreachable { .. })
         }),
-        (Fault::Throttled, |error| {
+        (AwsFault::Throttled, |error| {
             matches!(error, SourceError::Throttled { .. })
         }),
-        (Fault::Denied, |error| {
-            matches!(error, SourceError::Refused { .. })
+        (AwsFault::Denied, |error| {
+            matches!(error, SourceError::Denied { .. })
         }),
-        (Fault::OtherPage, |error| {
+        (AwsFault::CaptivePortal, |error| {
             matches!(error, SourceError::Malformed { .. })
         }),
     ];
     for (fault, is_expected) in faults {
-        cloud.gate().set(fault);
+        cloud.proxy().set_fault(fault);
         running
-            .until(|result| result.as_ref().is_err_and(is_expected))
+            .wait_for(|result| result.as_ref().is_err_and(is_expected))
             .await
             .unwrap_err();
-        cloud.mend();
-        running.until_found(&[&instance]).await;
+        cloud.clear_fault();
+        running.wait_for_ids(&[&instance]).await;
     }
-    running.end().await;
+    running.stop().await;
 }
 
 #[tokio::test]
 async fn standby_instances_are_out_of_service() {
-    let cloud = Cloud::start();
+    let cloud = MockAws::start();
     let blue = cloud.add_auto_scaling_group("blue", 2);
     let query = InstanceQuery {
         auto_scaling_groups: ["blue".to_owned()].into(),
         ..InstanceQuery::default()
     };
-    let mut running = ask(&client(&cloud), query, SOON);
-    let standby_ids = |response: &Answer| {
-        let servers = response.found.iter();
+    let mut running = start_source(&client(&cloud), query, SHORT_INTERVAL);
+    let standby_ids = |response: &SourceResponse| {
+        let servers = response.servers.iter();
         servers
-            .filter(|server| server.condition == Condition::SetAside)
+            .filter(|server| server.readiness == Readiness::OutOfService)
             .map(|server| server.id.clone())
             .collect::<Vec<_>>()
     };
     let ids: Vec<_> = blue.iter().map(String::as_str).collect();
-    assert_eq!(standby_ids(&running.until_found(&ids).await), [""; 0]);
-    cloud.set_aside("blue", &blue[0]);
-    let is_on_standby = |result: &Result<Answer, _>| {
+    assert_eq!(standby_ids(&running.wait_for_ids(&ids).await), [""; 0]);
+    cloud.enter_standby("blue", &blue[0]);
+    let is_on_standby = |result: &Result<SourceResponse, _>| {
         result.as_ref()
             .is_ok_and(|response| standby_ids(response) == blue[..1])
     };
-    running.until(is_on_standby).await.unwrap();
-    running.end().await;
+    running.wait_for(is_on_standby).await.unwrap();
+    running.stop().await;
 }
 
 #[tokio::test]
 async fn server_error_is_distinguished_from_unreachable() {
-    let cloud = Cloud::start();
-    let web = cloud.add_group("web");
+    let cloud = MockAws::start();
+    let web = cloud.add_security_group("web");
     for _ in 0..6 {
-        cloud.add(&web, &[]);
+        cloud.launch_instance(&web, &[]);
     }
     let settings = Ec2Settings {
         page_size: 5,
         ..settings(&cloud)
     };
-    cloud.gate().set(Fault::FailingPage);
-    let mut running = ask(&hafleet_ec2::connect(settings), group("web"), SOON);
-    let error = running.until(Result::is_err).await.unwrap_err();
-    assert!(matches!(error, SourceError::Broken { .. }), "{error:?}");
-    running.end().await;
+    cloud.proxy().set_fault(AwsFault::FailingPage);
+    let mut running = start_source(&hafleet_ec2::connect(settings), group("web"), SHORT_INTERVAL);
+    let error = running.wait_for(Result::is_err).await.unwrap_err();
+    assert!(matches!(error, SourceError::ServerError { .. }), "{error:?}");
+    running.stop().await;
 }
 
 #[tokio::test]
 async fn throttled_sources_wait_at_least_an_interval() {
-    let cloud = Cloud::start();
-    cloud.add_group("web");
+    let cloud = MockAws::start();
+    cloud.add_security_group("web");
     let client = client(&cloud);
     let interval = Duration::from_secs(1);
-    cloud.gate().set(Fault::Throttled);
+    cloud.proxy().set_fault(AwsFault::Throttled);
     let start = Instant::now();
-    let mut first = ask(&client, group("web"), interval);
-    let mut second = ask(&client, group("api"), interval);
+    let mut first = start_source(&client, group("web"), interval);
+    let mut second = start_source(&client, group("api"), interval);
     for running in [&mut first, &mut second] {
         let update = running
-            .said
+            .updates
             .wait_for(|update| update.as_ref().is_some_and(|update| update.count >= 3));
-        timeout(DEADLINE, update)
+        timeout(WAIT_TIMEOUT, update)
             .await
             .expect("the source should retry")
             .expect("the source should keep running");
     }
     let elapsed = start.elapsed();
     assert!(elapsed >= 2 * interval.mul_f64(0.9), "{elapsed:?}");
-    let calls = cloud.gate().actions().len() as u128;
+    let calls = cloud.proxy().actions().len() as u128;
     // Each source has polled three times, and the faster one possibly once more.
     let max_calls = 2 * (2 + elapsed.as_millis() / interval.mul_f64(0.9).as_millis());
     assert!((6..=max_calls).contains(&calls), "{calls} in {elapsed:?}");
-    first.end().await;
-    second.end().await;
+    first.stop().await;
+    second.stop().await;
 }
 
 #[tokio::test]
 async fn stops_during_a_request_when_cancelled_or_abandoned() {
-    let cloud = Cloud::start();
-    cloud.gate().set(Fault::Slow);
+    let cloud = MockAws::start();
+    cloud.proxy().set_fault(AwsFault::Hang);
     let client = client(&cloud);
     let wait_for_requests = async |count| {
         let arrived = async {
-            while cloud.gate().count("DescribeInstances") < count {
+            while cloud.proxy().call_count("DescribeInstances") < count {
                 tokio::time::sleep(Duration::from_millis(5)).await;
             }
         };
-        timeout(DEADLINE, arrived).await.expect("the source should send a request");
+        timeout(WAIT_TIMEOUT, arrived).await.expect("the source should send a request");
     };
-    let running = ask(&client, group("web"), SOON);
+    let running = start_source(&client, group("web"), SHORT_INTERVAL);
     wait_for_requests(1).await;
-    running.end().await;
-    let Asked {
-        said: updates,
+    running.stop().await;
+    let RunningSource {
+        updates,
         task,
         stop: _stop,
-    } = ask(&client, group("web"), SOON);
+    } = start_source(&client, group("web"), SHORT_INTERVAL);
     wait_for_requests(2).await;
     drop(updates);
     timeout(Duration::from_secs(2), task)

@@ -8,8 +8,8 @@ use hafleet_discovery::SourceError;
 use hafleet_discovery::file::{FileSource, MAX_SIZE};
 use tempfile::TempDir;
 
-use super::RARELY;
-use crate::watcher::{SourceWatcher, has};
+use super::NO_POLLING;
+use crate::watcher::{SourceWatcher, has_servers};
 use crate::fixture::{SETTINGS, Fixture};
 use crate::fixtures::FileFixture;
 
@@ -22,22 +22,22 @@ async fn fixture(servers: u8) -> FileFixture {
 }
 
 /// Starts a source whose poll interval is so long that only directory events trigger updates.
-fn watching(fixture: &FileFixture) -> SourceWatcher {
-    SourceWatcher::running(Box::new(FileSource::new(fixture.path(), RARELY)))
+fn watch_events(fixture: &FileFixture) -> SourceWatcher {
+    SourceWatcher::spawn(Box::new(FileSource::new(fixture.path(), NO_POLLING)))
 }
 
 #[tokio::test]
 async fn invalid_file_is_an_error_until_it_is_replaced() {
     let fixture = fixture(2).await;
-    let mut watcher = watching(&fixture);
-    watcher.until_numbers::<FileFixture>(&[1, 2]).await;
+    let mut watcher = watch_events(&fixture);
+    watcher.wait_for_servers::<FileFixture>(&[1, 2]).await;
     for garbage in ["", "[\n{\"address\": ", "\u{0}\u{0}", "null", "[1]"] {
         fixture.replace(garbage);
-        let error = watcher.until_error().await;
+        let error = watcher.wait_for_error().await;
         assert!(matches!(error, SourceError::Malformed { .. }), "{error}");
         assert!(error.to_string().contains("line"), "{error}");
         fixture.replace(&fixture.content());
-        watcher.until_numbers::<FileFixture>(&[1, 2]).await;
+        watcher.wait_for_servers::<FileFixture>(&[1, 2]).await;
     }
     watcher.stop().await;
 }
@@ -45,9 +45,9 @@ async fn invalid_file_is_an_error_until_it_is_replaced() {
 #[tokio::test]
 async fn partial_write_never_causes_a_partial_response() {
     let mut fixture = fixture(30).await;
-    let mut watcher = watching(&fixture);
+    let mut watcher = watch_events(&fixture);
     let all: Vec<_> = (1..=30).collect();
-    watcher.until_numbers::<FileFixture>(&all).await;
+    watcher.wait_for_servers::<FileFixture>(&all).await;
     for _ in 0..20 {
         let content = fixture.content();
         let (head, tail) = content.split_at(content.len() / 2);
@@ -58,9 +58,9 @@ async fn partial_write_never_causes_a_partial_response() {
         file.write_all(tail.as_bytes()).unwrap();
     }
     fixture.remove(30).await;
-    watcher.until_numbers::<FileFixture>(&all[..29]).await;
+    watcher.wait_for_servers::<FileFixture>(&all[..29]).await;
     for update in &watcher.history {
-        let is_complete = has::<FileFixture>(update, &all) || has::<FileFixture>(update, &all[..29]);
+        let is_complete = has_servers::<FileFixture>(update, &all) || has_servers::<FileFixture>(update, &all[..29]);
         assert!(update.result.is_err() || is_complete, "{update:?}");
     }
     watcher.stop().await;
@@ -73,24 +73,24 @@ async fn detects_a_swapped_symlink() {
     let path_to = |name| temp_dir.path().join(name);
     symlink(old.directory(), path_to("current")).unwrap();
     symlink("current/servers.json", path_to("servers.json")).unwrap();
-    let source = FileSource::new(path_to("servers.json"), RARELY);
-    let mut watcher = SourceWatcher::running(Box::new(source));
-    watcher.until_numbers::<FileFixture>(&[1]).await;
+    let source = FileSource::new(path_to("servers.json"), NO_POLLING);
+    let mut watcher = SourceWatcher::spawn(Box::new(source));
+    watcher.wait_for_servers::<FileFixture>(&[1]).await;
     symlink(new.directory(), path_to("next")).unwrap();
     std::fs::rename(path_to("next"), path_to("current")).unwrap();
-    watcher.until_numbers::<FileFixture>(&[1, 2]).await;
+    watcher.wait_for_servers::<FileFixture>(&[1, 2]).await;
     watcher.stop().await;
 }
 
 #[tokio::test]
 async fn missing_file_is_an_error_until_it_is_created() {
     let mut fixture = fixture(1).await;
-    fixture.break_down().await;
-    let mut watcher = watching(&fixture);
-    let error = watcher.until_error().await;
+    fixture.start_outage().await;
+    let mut watcher = watch_events(&fixture);
+    let error = watcher.wait_for_error().await;
     assert!(matches!(error, SourceError::Unreachable { .. }), "{error}");
-    fixture.mend().await;
-    watcher.until_numbers::<FileFixture>(&[1]).await;
+    fixture.recover().await;
+    watcher.wait_for_servers::<FileFixture>(&[1]).await;
     watcher.stop().await;
 }
 
@@ -109,8 +109,8 @@ async fn oversized_special_and_relative_files_are_errors() {
         ("servers.json".into(), "absolute path"),
     ] {
         let source = FileSource::new(path, SETTINGS);
-        let mut watcher = SourceWatcher::running(Box::new(source));
-        let error = watcher.until_error().await.to_string();
+        let mut watcher = SourceWatcher::spawn(Box::new(source));
+        let error = watcher.wait_for_error().await.to_string();
         assert!(error.contains(fragment), "{error}");
         watcher.stop().await;
     }

@@ -7,10 +7,10 @@ use std::sync::Mutex;
 use std::time::SystemTime;
 
 use hafleet_identity::{
-    Authority, Identity, IdentityFiles, IssueRequest, PersonName, Principal, Role,
+    RootCa, Identity, IdentityFiles, IssueRequest, UserName, Principal, Role,
 };
 use hafleet_kit::Account;
-use hafleet_model::spec::{Finding, Findings};
+use hafleet_model::spec::{Diagnostic, Diagnostics};
 use hafleet_model::{FleetName, NodeId, Term};
 use hafleet_query::v1::NodePart;
 use hafleet_query::{Missing, Part, Statistics};
@@ -28,42 +28,42 @@ mod servers;
 const TOKEN: &str = "0123456789abcdef0123456789abcdef";
 
 #[derive(Default)]
-struct Notes(Mutex<Vec<AuditRecord>>);
+struct MemoryRecorder(Mutex<Vec<AuditRecord>>);
 
-impl Recorder for Notes {
+impl Recorder for MemoryRecorder {
     fn record(&self, record: AuditRecord) {
         self.0.lock().unwrap().push(record);
     }
 
-    fn record_stranger(&self, _: IpAddr, record: AuditRecord) {
+    fn record_unauthenticated(&self, _: IpAddr, record: AuditRecord) {
         self.record(record);
     }
 }
 
 /// An agent that accepts every configuration that does not contain `bad`.
 #[derive(Default)]
-struct Obliging {
-    configured: Mutex<Vec<Sent>>,
-    pages: Vec<(&'static str, &'static str)>,
+struct MockAgent {
+    configured: Mutex<Vec<PostedConfig>>,
+    stats_by_node: Vec<(&'static str, &'static str)>,
     missing: Vec<Missing>,
 }
 
 #[async_trait]
-impl LbAgent for Obliging {
-    async fn configure(&self, posted: Sent) -> Result<Option<Revision>, Failure> {
+impl LbAgent for MockAgent {
+    async fn configure(&self, posted: PostedConfig) -> Result<Option<Revision>, Failure> {
         if posted.configuration.contains("bad") {
-            let diagnostic = Finding {
+            let diagnostic = Diagnostic {
                 line: Some(2),
-                ..Finding::new("haproxy_cfg", "unknown keyword 'bad'")
+                ..Diagnostic::new("haproxy_cfg", "unknown keyword 'bad'")
             };
-            return Err(Failure::InvalidSpec(Findings(vec![diagnostic])));
+            return Err(Failure::InvalidSpec(Diagnostics(vec![diagnostic])));
         }
         let mut configured = self.configured.lock().unwrap();
         configured.push(posted);
         Ok(Some(Revision::new(Term(3), 17)))
     }
 
-    async fn servers(&self, _: &str, scope: Scope) -> Asked {
+    async fn server_stats(&self, _: &str, scope: Scope) -> GatheredParts {
         let count = if scope == Scope::Fleet { usize::MAX } else { 1 };
         let part = |(node_id, rows): &(&str, &str)| {
             let page = format!("# pxname,svname,type,status,weight,check_desc,last_chk\n{rows}");
@@ -76,18 +76,18 @@ impl LbAgent for Obliging {
                 ..Part::default()
             }
         };
-        Asked {
-            parts: self.pages.iter().take(count).map(part).collect(),
+        GatheredParts {
+            parts: self.stats_by_node.iter().take(count).map(part).collect(),
             missing: self.missing.clone(),
-            ..Asked::default()
+            ..GatheredParts::default()
         }
     }
 }
 
-struct Scene {
-    authority: Authority,
-    agent: Arc<Obliging>,
-    notes: Arc<Notes>,
+struct Fixture {
+    root_ca: RootCa,
+    agent: Arc<MockAgent>,
+    audit: Arc<MemoryRecorder>,
     gate: Gate,
     settings: Settings,
     files: tempfile::TempDir,
@@ -95,9 +95,9 @@ struct Scene {
     user: Option<u32>,
 }
 
-impl Scene {
-    fn new(agent: Obliging) -> Self {
-        let root_ca = Authority::create(FleetName::new("shop").unwrap()).unwrap();
+impl Fixture {
+    fn new(agent: MockAgent) -> Self {
+        let root_ca = RootCa::create(FleetName::new("shop").unwrap()).unwrap();
         let node = IssueRequest::new(Principal::Node(NodeId::new("lb1").unwrap()));
         let now = SystemTime::now();
         let issued = root_ca.issue_at(&node, now).unwrap();
@@ -108,12 +108,12 @@ impl Scene {
         ];
         let files = IdentityFiles::from_directory("/nowhere".as_ref());
         let credentials = hafleet_identity::Credentials::from_pem(pem, &files, now).unwrap();
-        let audit = Arc::new(Notes::default());
+        let audit = Arc::new(MemoryRecorder::default());
         Self {
             gate: Gate::new(Arc::new(credentials), Arc::clone(&audit) as _),
-            authority: root_ca,
+            root_ca,
             agent: Arc::new(agent),
-            notes: audit,
+            audit,
             settings: serde_json::from_str(r#"{"default_backend": "app"}"#).unwrap(),
             files: tempfile::tempdir().unwrap(),
             user: Some(0),
@@ -121,9 +121,9 @@ impl Scene {
     }
 
     fn certificate(&self, role: Role) -> String {
-        let name = PersonName::new(format!("a-{role}")).unwrap();
-        let request = IssueRequest::new(Principal::Person { name, role });
-        let issued = self.authority.issue_at(&request, SystemTime::now());
+        let name = UserName::new(format!("a-{role}")).unwrap();
+        let request = IssueRequest::new(Principal::User { name, role });
+        let issued = self.root_ca.issue_at(&request, SystemTime::now());
         issued.unwrap().certificate_pem
     }
 
@@ -135,42 +135,42 @@ impl Scene {
     }
 
     /// Returns a configuration in which loopback callers act as a user with `role`.
-    fn local(&self, role: Role) -> Keys {
+    fn loopback_auth(&self, role: Role) -> AuthConfig {
         let certificate = self.file("local.pem", &self.certificate(role));
-        Keys {
+        AuthConfig {
             tokens: Vec::new(),
-            local: Local::Person(certificate),
+            local: LoopbackIdentity::User(certificate),
             users: LocalUsers::default(),
         }
     }
 
     /// Returns a configuration in which [`TOKEN`] represents a user with `role`.
-    fn token(&self, role: Role) -> Keys {
+    fn token_auth(&self, role: Role) -> AuthConfig {
         let token = TokenFiles {
             file: self.file("token", &format!("{TOKEN}\n")),
             certificate: self.file("token.pem", &self.certificate(role)),
         };
-        Keys {
+        AuthConfig {
             tokens: vec![token],
-            local: Local::Refused,
+            local: LoopbackIdentity::Rejected,
             users: LocalUsers::default(),
         }
     }
 
-    async fn ask(&self, auth_config: Keys, request: Request<Body>) -> (StatusCode, serde_json::Value) {
-        self.ask_as(None, auth_config, request).await
+    async fn send(&self, auth_config: AuthConfig, request: Request<Body>) -> (StatusCode, serde_json::Value) {
+        self.send_as(None, auth_config, request).await
     }
 
-    async fn ask_as(
+    async fn send_as(
         &self,
         caller: Option<Caller>,
-        auth_config: Keys,
+        auth_config: AuthConfig,
         request: Request<Body>,
     ) -> (StatusCode, serde_json::Value) {
-        let peer = Visitor {
+        let peer = HttpPeer {
             remote: remote(),
-            caller: caller,
-            user: self.user,
+            caller,
+            uid: self.user,
         };
         let agent = Arc::clone(&self.agent) as _;
         let (gate, timeout) = (self.gate.clone(), Duration::from_secs(30));
@@ -182,12 +182,12 @@ impl Scene {
         (status, serde_json::from_slice(&body.unwrap()).unwrap())
     }
 
-    fn configured(&self) -> Vec<Sent> {
+    fn configured(&self) -> Vec<PostedConfig> {
         self.agent.configured.lock().unwrap().clone()
     }
 
-    fn noted(&self) -> Vec<(String, String, Outcome)> {
-        let audit = self.notes.0.lock().unwrap();
+    fn audit_records(&self) -> Vec<(String, String, Outcome)> {
+        let audit = self.audit.0.lock().unwrap();
         let summarize = |summarize: &AuditRecord| (summarize.caller.clone(), summarize.method.clone(), summarize.outcome());
         audit.iter().map(summarize).collect()
     }
@@ -214,13 +214,13 @@ fn up_to_date() -> serde_json::Value {
 
 #[tokio::test]
 async fn loopback_caller_acts_as_configured_user() {
-    let fixture = Scene::new(Obliging::default());
+    let fixture = Fixture::new(MockAgent::default());
     for path in ["/reloadHaproxy", "/reload"] {
-        let auth_config = fixture.local(Role::Admin);
-        let response = fixture.ask(auth_config, post(path, "global\n")).await;
+        let auth_config = fixture.loopback_auth(Role::Admin);
+        let response = fixture.send(auth_config, post(path, "global\n")).await;
         assert_eq!(response, (StatusCode::OK, up_to_date()));
     }
-    let expected = ["/reloadHaproxy", "/reload"].map(|path| Sent {
+    let expected = ["/reloadHaproxy", "/reload"].map(|path| PostedConfig {
         configuration: "global\n".to_owned(),
         author: "a-admin (admin)".to_owned(),
         comment: format!("POST {path} from 127.0.0.1:4242 by root, uid 0"),
@@ -231,12 +231,12 @@ async fn loopback_caller_acts_as_configured_user() {
         "POST /reloadHaproxy".into(),
         Outcome::Done,
     );
-    assert_eq!(fixture.noted(), [record.clone(), record]);
+    assert_eq!(fixture.audit_records(), [record.clone(), record]);
 }
 
 #[tokio::test]
 async fn invalid_body_is_rejected_with_reason() {
-    let fixture = Scene::new(Obliging::default());
+    let fixture = Fixture::new(MockAgent::default());
     let form = |body: &'static str| {
         let request = Request::post("/reload");
         request
@@ -278,7 +278,7 @@ async fn invalid_body_is_rejected_with_reason() {
         ),
     ];
     for (request, status, expected) in cases {
-        let (actual, response) = fixture.ask(fixture.local(Role::Admin), request).await;
+        let (actual, response) = fixture.send(fixture.loopback_auth(Role::Admin), request).await;
         let error = response["error"].as_str().unwrap_or_default();
         assert!(
             actual == status && error.contains(expected),
@@ -289,27 +289,27 @@ async fn invalid_body_is_rejected_with_reason() {
     assert_eq!(fixture.configured(), []);
     let body = form("global\n  maxconn 5\n").unwrap();
     assert_eq!(
-        fixture.ask(fixture.local(Role::Admin), body).await.0,
+        fixture.send(fixture.loopback_auth(Role::Admin), body).await.0,
         StatusCode::OK
     );
 }
 
 #[tokio::test(start_paused = true)]
 async fn incomplete_body_times_out() {
-    let fixture = Scene::new(Obliging::default());
+    let fixture = Fixture::new(MockAgent::default());
     let endless = futures_util::stream::pending::<Result<Bytes, std::io::Error>>();
     let request = post("/reload", Body::from_stream(endless));
-    let (status, response) = fixture.ask(fixture.local(Role::Admin), request).await;
+    let (status, response) = fixture.send(fixture.loopback_auth(Role::Admin), request).await;
     assert_eq!(status, StatusCode::REQUEST_TIMEOUT, "{response}");
 }
 
 #[tokio::test]
 async fn token_has_role_of_its_user() {
-    let fixture = Scene::new(Obliging::default());
-    let response = fixture.ask(fixture.token(Role::Admin), with_token(TOKEN)).await;
+    let fixture = Fixture::new(MockAgent::default());
+    let response = fixture.send(fixture.token_auth(Role::Admin), with_token(TOKEN)).await;
     assert_eq!(response, (StatusCode::OK, up_to_date()));
     let (status, response) = fixture
-        .ask(fixture.token(Role::Operator), with_token(TOKEN))
+        .send(fixture.token_auth(Role::Operator), with_token(TOKEN))
         .await;
     let error = response["error"].as_str().unwrap();
     assert!(
@@ -318,7 +318,7 @@ async fn token_has_role_of_its_user() {
     );
     let get_backends = Request::get("/getBackends").header("authorization", format!("bearer {TOKEN}"));
     let (status, _) = fixture
-        .ask(fixture.token(Role::Viewer), get_backends.body(Body::empty()).unwrap())
+        .send(fixture.token_auth(Role::Viewer), get_backends.body(Body::empty()).unwrap())
         .await;
     assert_eq!(
         status,
@@ -332,14 +332,14 @@ async fn token_has_role_of_its_user() {
         with_token(""),
         post("/reload", "global\n"),
     ] {
-        let (status, response) = fixture.ask(fixture.token(Role::Admin), request).await;
+        let (status, response) = fixture.send(fixture.token_auth(Role::Admin), request).await;
         assert_eq!(status, StatusCode::UNAUTHORIZED, "{response}");
     }
     let configured = fixture.configured();
     assert_eq!(configured.len(), 1);
     assert_eq!(configured[0].comment, "POST /reload from 127.0.0.1:4242");
     let denied = fixture
-        .noted()
+        .audit_records()
         .into_iter()
         .filter(|record| record.2 == Outcome::Denied);
     let denied: Vec<_> = denied.map(|record| record.0).collect();
@@ -348,34 +348,34 @@ async fn token_has_role_of_its_user() {
 
 #[tokio::test]
 async fn token_with_invalid_certificate_is_rejected() {
-    let fixture = Scene::new(Obliging::default());
-    let auth_config = fixture.token(Role::Admin);
-    let foreign_ca = Authority::create(FleetName::new("shop").unwrap()).unwrap();
-    let name = PersonName::new("mallory").unwrap();
-    let mallory = IssueRequest::new(Principal::Person {
+    let fixture = Fixture::new(MockAgent::default());
+    let auth_config = fixture.token_auth(Role::Admin);
+    let foreign_ca = RootCa::create(FleetName::new("shop").unwrap()).unwrap();
+    let name = UserName::new("mallory").unwrap();
+    let mallory = IssueRequest::new(Principal::User {
         name,
         role: Role::Admin,
     });
     let issued = foreign_ca.issue_at(&mallory, SystemTime::now()).unwrap();
     fixture.file("token.pem", &issued.certificate_pem);
-    let (status, response) = fixture.ask(auth_config.clone(), with_token(TOKEN)).await;
+    let (status, response) = fixture.send(auth_config.clone(), with_token(TOKEN)).await;
     assert_eq!(status, StatusCode::FORBIDDEN, "{response}");
     std::fs::remove_file(fixture.files.path().join("token.pem")).unwrap();
-    let (status, response) = fixture.ask(auth_config, with_token(TOKEN)).await;
+    let (status, response) = fixture.send(auth_config, with_token(TOKEN)).await;
     assert_eq!(status, StatusCode::FORBIDDEN, "{response}");
 }
 
 #[tokio::test]
 async fn user_cert_is_accepted_and_node_cert_is_rejected() {
-    let fixture = Scene::new(Obliging::default());
-    let auth_config = || Keys {
+    let fixture = Fixture::new(MockAgent::default());
+    let auth_config = || AuthConfig {
         tokens: Vec::new(),
-        local: Local::Refused,
+        local: LoopbackIdentity::Rejected,
         users: LocalUsers::default(),
     };
     let caller = |principal: Principal| {
         let issued = fixture
-            .authority
+            .root_ca
             .issue_at(&IssueRequest::new(principal.clone()), SystemTime::now());
         let pem = issued.unwrap().certificate_pem;
         let certificate = CertificateDer::from_pem_slice(pem.as_bytes()).unwrap();
@@ -390,48 +390,48 @@ async fn user_cert_is_accepted_and_node_cert_is_rejected() {
             via: None,
         })
     };
-    let name = PersonName::new("ada").unwrap();
-    let admin = caller(Principal::Person {
+    let name = UserName::new("ada").unwrap();
+    let admin = caller(Principal::User {
         name,
         role: Role::Admin,
     });
     let (status, _) = fixture
-        .ask_as(admin, auth_config(), post("/reload", "global\n"))
+        .send_as(admin, auth_config(), post("/reload", "global\n"))
         .await;
     assert_eq!(status, StatusCode::OK);
     let node = caller(Principal::Node(NodeId::new("lb2").unwrap()));
     let (status, response) = fixture
-        .ask_as(node, auth_config(), post("/reload", "global\n"))
+        .send_as(node, auth_config(), post("/reload", "global\n"))
         .await;
     assert_eq!(status, StatusCode::FORBIDDEN, "{response}");
 }
 
 #[tokio::test]
 async fn node_identity_can_only_change_local_config() {
-    let mut fixture = Scene::new(Obliging::default());
-    let auth_config = || Keys {
+    let mut fixture = Fixture::new(MockAgent::default());
+    let auth_config = || AuthConfig {
         tokens: Vec::new(),
-        local: Local::Node,
+        local: LoopbackIdentity::Node,
         users: LocalUsers::default(),
     };
-    let (status, response) = fixture.ask(auth_config(), post("/reload", "global\n")).await;
+    let (status, response) = fixture.send(auth_config(), post("/reload", "global\n")).await;
     assert_eq!(status, StatusCode::FORBIDDEN, "{response}");
     fixture.settings.scope = Scope::ThisNode;
-    let (status, _) = fixture.ask(auth_config(), post("/reload", "global\n")).await;
+    let (status, _) = fixture.send(auth_config(), post("/reload", "global\n")).await;
     assert_eq!(status, StatusCode::OK);
     assert_eq!(fixture.configured()[0].author, "node lb1");
 }
 
 #[tokio::test]
 async fn only_root_and_listed_users_can_reload_without_token() {
-    let mut fixture = Scene::new(Obliging {
-        pages: vec![("lb1", "app,BACKEND,1,UP,1,,\napp,i-1,2,UP,1,,\n")],
-        ..Obliging::default()
+    let mut fixture = Fixture::new(MockAgent {
+        stats_by_node: vec![("lb1", "app,BACKEND,1,UP,1,,\napp,i-1,2,UP,1,,\n")],
+        ..MockAgent::default()
     });
-    let account = Account::read("deploy:x:1001:1001::/:/bin/sh\n");
-    let auth_config = |fixture: &Scene| Keys {
-        users: LocalUsers::named(&["deploy".to_owned()], &account).0,
-        ..fixture.local(Role::Admin)
+    let account = Account::parse_passwd("deploy:x:1001:1001::/:/bin/sh\n");
+    let auth_config = |fixture: &Fixture| AuthConfig {
+        users: LocalUsers::resolve(&["deploy".to_owned()], &account).0,
+        ..fixture.loopback_auth(Role::Admin)
     };
     for (user, expected) in [
         (
@@ -448,27 +448,27 @@ async fn only_root_and_listed_users_can_reload_without_token() {
         ),
     ] {
         fixture.user = user;
-        let (status, response) = fixture.ask(auth_config(&fixture), post("/reload", "global\n")).await;
+        let (status, response) = fixture.send(auth_config(&fixture), post("/reload", "global\n")).await;
         let error = response["error"].as_str().unwrap_or_default();
         assert!(
             status == StatusCode::FORBIDDEN && error.contains(expected),
             "{response}"
         );
         let read = Request::get("/getBackends").body(Body::empty()).unwrap();
-        assert_eq!(fixture.ask(auth_config(&fixture), read).await.0, StatusCode::OK);
+        assert_eq!(fixture.send(auth_config(&fixture), read).await.0, StatusCode::OK);
     }
     assert_eq!(fixture.configured(), []);
     fixture.user = Some(1001);
-    let response = fixture.ask(auth_config(&fixture), post("/reload", "global\n")).await;
+    let response = fixture.send(auth_config(&fixture), post("/reload", "global\n")).await;
     assert_eq!(response, (StatusCode::OK, up_to_date()));
-    let audit = fixture.notes.0.lock().unwrap();
+    let audit = fixture.audit.0.lock().unwrap();
     let audited_users: Vec<_> = audit.iter().map(|record| record.user.as_str()).collect();
     assert_eq!(audited_users, ["", "", "", "deploy, uid 1001"]);
 }
 
 #[tokio::test]
 async fn web_pages_cannot_call_loopback() {
-    let fixture = Scene::new(Obliging::default());
+    let fixture = Fixture::new(MockAgent::default());
     let request = || Request::post("/reload");
     let cases = [
         (
@@ -486,14 +486,14 @@ async fn web_pages_cannot_call_loopback() {
     for (request, expected) in cases {
         let request = request.body("global\n".into()).unwrap();
         let headers = format!("{:?}", request.headers());
-        let (status, _) = fixture.ask(fixture.local(Role::Admin), request).await;
+        let (status, _) = fixture.send(fixture.loopback_auth(Role::Admin), request).await;
         assert_eq!(status, expected, "{headers}");
     }
 }
 
 #[tokio::test]
 async fn unknown_path_method_or_scope_lists_alternatives() {
-    let fixture = Scene::new(Obliging::default());
+    let fixture = Fixture::new(MockAgent::default());
     let request = |method: Method, path: &str| {
         Request::builder()
             .method(method)
@@ -529,7 +529,7 @@ async fn unknown_path_method_or_scope_lists_alternatives() {
         ),
     ] {
         let (actual, response) = fixture
-            .ask(fixture.local(Role::Admin), request(method, path))
+            .send(fixture.loopback_auth(Role::Admin), request(method, path))
             .await;
         let error = response["error"].as_str().unwrap_or_default();
         assert!(

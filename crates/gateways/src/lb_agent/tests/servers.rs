@@ -5,21 +5,21 @@ use super::*;
 const ALL_UP: &str =
     "app,BACKEND,1,UP,2,,\napp,i-1,2,UP,1,Layer7 check passed,OK\napp,web,2,no check,1,,\n";
 
-async fn backends(agent: Obliging, prefix: &str, path: &str) -> (StatusCode, serde_json::Value) {
-    told_in(StateWords::Haproxy, agent, prefix, path).await
+async fn backends(agent: MockAgent, prefix: &str, path: &str) -> (StatusCode, serde_json::Value) {
+    backends_with_format(StateFormat::Haproxy, agent, prefix, path).await
 }
 
-async fn told_in(
-    state_format: StateWords,
-    agent: Obliging,
+async fn backends_with_format(
+    state_format: StateFormat,
+    agent: MockAgent,
     prefix: &str,
     path: &str,
 ) -> (StatusCode, serde_json::Value) {
-    let mut fixture = Scene::new(agent);
+    let mut fixture = Fixture::new(agent);
     fixture.settings.states = state_format;
     fixture.settings.only_prefix = prefix.to_owned();
-    let auth_config = fixture.local(Role::Viewer);
-    fixture.ask(auth_config, post(path, "ignored")).await
+    let auth_config = fixture.loopback_auth(Role::Viewer);
+    fixture.send(auth_config, post(path, "ignored")).await
 }
 
 #[tokio::test]
@@ -39,18 +39,18 @@ async fn every_haproxy_status_maps_to_elb_state() {
     ];
     for (status, weight, state) in rows {
         let page = format!("app,BACKEND,1,UP,1,,\napp,s,2,{status},{weight},,\n");
-        let agent = Obliging {
-            pages: vec![("n1", page.leak())],
-            ..Obliging::default()
+        let agent = MockAgent {
+            stats_by_node: vec![("n1", page.leak())],
+            ..MockAgent::default()
         };
-        let second_agent = Obliging {
-            pages: agent.pages.clone(),
-            ..Obliging::default()
+        let second_agent = MockAgent {
+            stats_by_node: agent.stats_by_node.clone(),
+            ..MockAgent::default()
         };
         let (_, native) = backends(second_agent, "", "/getBackends").await;
         let native_state = native["message"][0]["state"].as_str().unwrap();
         assert!(native_state.starts_with(status), "{native}");
-        let (_, response) = told_in(StateWords::Elb, agent, "", "/getBackends").await;
+        let (_, response) = backends_with_format(StateFormat::Elb, agent, "", "/getBackends").await;
         let server = &response["message"][0];
         assert_eq!(server["state"], state, "{status} at {weight}: {response}");
         let description = server["description"].as_str().unwrap();
@@ -60,9 +60,9 @@ async fn every_haproxy_status_maps_to_elb_state() {
 
 #[tokio::test]
 async fn response_matches_lb_agent_format_and_order() {
-    let agent = || Obliging {
-        pages: vec![("n1", ALL_UP)],
-        ..Obliging::default()
+    let agent = || MockAgent {
+        stats_by_node: vec![("n1", ALL_UP)],
+        ..MockAgent::default()
     };
     let (status, response) = backends(agent(), "", "/getBackends").await;
     let first = serde_json::json!({
@@ -80,9 +80,9 @@ async fn response_matches_lb_agent_format_and_order() {
 #[tokio::test]
 async fn server_is_up_only_if_all_nodes_agree() {
     let down = "app,BACKEND,1,UP,1,,\napp,i-1,2,DOWN,1,Layer4 timeout,\n";
-    let agent = Obliging {
-        pages: vec![("n1", ALL_UP), ("n2", down), ("n3", ALL_UP)],
-        ..Obliging::default()
+    let agent = MockAgent {
+        stats_by_node: vec![("n1", ALL_UP), ("n2", down), ("n3", ALL_UP)],
+        ..MockAgent::default()
     };
     let (status, response) = backends(agent, "", "/getBackends?scope=fleet").await;
     assert_eq!(status, StatusCode::OK);
@@ -95,9 +95,9 @@ async fn server_is_up_only_if_all_nodes_agree() {
     let second = server("web", "not there", "n2: not there; n1, n3: no check");
     assert_eq!(response["message"], serde_json::json!([first, second]));
 
-    let agent = Obliging {
-        pages: vec![("n1", ALL_UP), ("n2", ALL_UP)],
-        ..Obliging::default()
+    let agent = MockAgent {
+        stats_by_node: vec![("n1", ALL_UP), ("n2", ALL_UP)],
+        ..MockAgent::default()
     };
     let (_, response) = backends(agent, "", "/getBackends?scope=fleet").await;
     let first = &response["message"][0];
@@ -111,19 +111,19 @@ async fn missing_node_or_backend_is_an_error() {
         node_id: "n2".to_owned(),
         reason: "it did not answer within 2000 ms".to_owned(),
     };
-    let agent = Obliging {
-        pages: vec![("n1", ALL_UP)],
+    let agent = MockAgent {
+        stats_by_node: vec![("n1", ALL_UP)],
         missing: vec![missing],
-        ..Obliging::default()
+        ..MockAgent::default()
     };
     let (status, response) = backends(agent, "", "/getBackends?scope=fleet").await;
     let error = response["error"].as_str().unwrap();
     assert_eq!(status, StatusCode::SERVICE_UNAVAILABLE);
     assert!(error.contains("n2: it did not answer"), "{response}");
 
-    let agent = Obliging {
-        pages: vec![("n1", "other,BACKEND,1,UP,1,,\n")],
-        ..Obliging::default()
+    let agent = MockAgent {
+        stats_by_node: vec![("n1", "other,BACKEND,1,UP,1,,\n")],
+        ..MockAgent::default()
     };
     let (status, response) = backends(agent, "", "/getBackends").await;
     let error = response["error"].as_str().unwrap();

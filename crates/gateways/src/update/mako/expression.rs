@@ -1,19 +1,19 @@
 //! A recursive-descent parser that translates a subset of Python expressions to the template engine's syntax. Anything
 //! outside the subset is rejected, and no Python is ever executed.
 
-use super::names;
-use super::words::Word;
+use super::attributes;
+use super::lexer::Token;
 
 /// A translated expression and its inferred type.
 #[derive(Debug, Clone)]
-pub(super) struct Code {
+pub(super) struct Expr {
     pub(super) text: String,
-    pub(super) kind: Kind,
+    pub(super) kind: ValueType,
 }
 
 /// The inferred type of a value, which determines the attributes and methods that it supports.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum Kind {
+pub(super) enum ValueType {
     /// The map from security group names to their instances.
     Groups,
     GroupName,
@@ -28,13 +28,13 @@ pub(super) enum Kind {
     Other,
 }
 
-impl Code {
-    pub(super) fn new(text: String, kind: Kind) -> Self {
+impl Expr {
+    pub(super) fn new(text: String, kind: ValueType) -> Self {
         Self { text, kind }
     }
 }
 
-impl Kind {
+impl ValueType {
     /// Returns the type of the items that a `for` loop yields.
     pub(super) fn element(self) -> Self {
         match self {
@@ -46,23 +46,23 @@ impl Kind {
 }
 
 /// The names that are visible to an expression.
-pub(super) struct Known<'a> {
+pub(super) struct Scope<'a> {
     /// The template's variables, in order of definition.
-    pub(super) variables: &'a [(String, Kind)],
+    pub(super) variables: &'a [(String, ValueType)],
     pub(super) is_in_loop: bool,
     /// The security groups given on the command line.
     pub(super) groups: &'a [&'a str],
 }
 
 /// The prefix of translated variable names, which prevents collisions with the engine's own names.
-pub(super) const PREFIX: &str = "m_";
+pub(super) const VARIABLE_PREFIX: &str = "m_";
 
 /// Translates `tokens`, which must form exactly one expression.
-pub(super) fn read(tokens: &[Word], scope: &Known<'_>) -> Result<Code, String> {
+pub(super) fn parse(tokens: &[Token], scope: &Scope<'_>) -> Result<Expr, String> {
     let has_keyword = |name: &str| {
         tokens
             .iter()
-            .any(|token| matches!(token, Word::Name(actual) if actual == name))
+            .any(|token| matches!(token, Token::Name(actual) if actual == name))
     };
     if has_keyword("for") {
         return Err(
@@ -73,34 +73,34 @@ pub(super) fn read(tokens: &[Word], scope: &Known<'_>) -> Result<Code, String> {
     if has_keyword("lambda") {
         return Err("`lambda` is not known here: instances come in the order of their ids, as sorted(…) gives them".to_owned());
     }
-    let mut parser = Reader {
-        words: tokens,
-        at: 0,
-        known: scope,
+    let mut parser = Parser {
+        tokens,
+        position: 0,
+        scope,
         depth: 0,
     };
     let expr = parser.expression()?;
     match parser.next() {
         None => Ok(expr),
-        Some(token) => Err(format!("{} is not expected here", shown(token))),
+        Some(token) => Err(format!("{} is not expected here", display_token(token))),
     }
 }
 
 /// Maximum nesting depth of an expression.
 const MAX_DEPTH: usize = 32;
 
-struct Reader<'a> {
-    words: &'a [Word],
-    at: usize,
-    known: &'a Known<'a>,
+struct Parser<'a> {
+    tokens: &'a [Token],
+    position: usize,
+    scope: &'a Scope<'a>,
     depth: usize,
 }
 
-fn shown(token: &Word) -> String {
+fn display_token(token: &Token) -> String {
     match token {
-        Word::Name(text) | Word::Number(text) => text.clone(),
-        Word::Text(text) => format!("{text:?}"),
-        Word::Sign(punct) => (*punct).to_owned(),
+        Token::Name(text) | Token::Number(text) => text.clone(),
+        Token::Str(text) => format!("{text:?}"),
+        Token::Punct(punct) => (*punct).to_owned(),
     }
 }
 
@@ -109,58 +109,58 @@ pub(super) fn quoted(text: &str) -> String {
     serde_json::Value::from(text).to_string()
 }
 
-impl Reader<'_> {
-    fn peek(&self) -> Option<&Word> {
-        self.words.get(self.at)
+impl Parser<'_> {
+    fn peek(&self) -> Option<&Token> {
+        self.tokens.get(self.position)
     }
 
-    fn next(&mut self) -> Option<&Word> {
-        self.at += 1;
-        self.words.get(self.at - 1)
+    fn next(&mut self) -> Option<&Token> {
+        self.position += 1;
+        self.tokens.get(self.position - 1)
     }
 
-    fn takes_sign(&mut self, punct: &str) -> bool {
-        let is_match = matches!(self.peek(), Some(Word::Sign(actual)) if *actual == punct);
-        self.at += usize::from(is_match);
+    fn eat_punct(&mut self, punct: &str) -> bool {
+        let is_match = matches!(self.peek(), Some(Token::Punct(actual)) if *actual == punct);
+        self.position += usize::from(is_match);
         is_match
     }
 
-    fn takes_name(&mut self, name: &str) -> bool {
-        let is_match = matches!(self.peek(), Some(Word::Name(actual)) if actual == name);
-        self.at += usize::from(is_match);
+    fn eat_keyword(&mut self, name: &str) -> bool {
+        let is_match = matches!(self.peek(), Some(Token::Name(actual)) if actual == name);
+        self.position += usize::from(is_match);
         is_match
     }
 
     fn expect(&mut self, punct: &str) -> Result<(), String> {
-        if self.takes_sign(punct) {
+        if self.eat_punct(punct) {
             return Ok(());
         }
         Err(match self.peek() {
-            Some(token) => format!("{punct} is expected before {}", shown(token)),
+            Some(token) => format!("{punct} is expected before {}", display_token(token)),
             None => format!("{punct} is missing at the end"),
         })
     }
 
     /// Parses a full expression, including the conditional `a if b else c`.
-    fn expression(&mut self) -> Result<Code, String> {
+    fn expression(&mut self) -> Result<Expr, String> {
         self.depth += 1;
         if self.depth > MAX_DEPTH {
             return Err("brackets are nested too deeply".to_owned());
         }
-        let value = self.either()?;
-        let expr = if self.takes_name("if") {
-            let condition = self.either()?;
-            if !self.takes_name("else") {
+        let value = self.disjunction()?;
+        let expr = if self.eat_keyword("if") {
+            let condition = self.disjunction()?;
+            if !self.eat_keyword("else") {
                 return Err("an `if` within an expression needs an `else`".to_owned());
             }
             let other = self.expression()?;
             let kind = if value.kind == other.kind {
                 value.kind
             } else {
-                Kind::Other
+                ValueType::Other
             };
             let text = format!("({} if {} else {})", value.text, condition.text, other.text);
-            Code::new(text, kind)
+            Expr::new(text, kind)
         } else {
             value
         };
@@ -168,38 +168,38 @@ impl Reader<'_> {
         Ok(expr)
     }
 
-    fn either(&mut self) -> Result<Code, String> {
-        let mut left = self.both()?;
-        while self.takes_name("or") {
-            let right = self.both()?;
-            left = joined(&left, "or", &right);
+    fn disjunction(&mut self) -> Result<Expr, String> {
+        let mut left = self.conjunction()?;
+        while self.eat_keyword("or") {
+            let right = self.conjunction()?;
+            left = binary(&left, "or", &right);
         }
         Ok(left)
     }
 
-    fn both(&mut self) -> Result<Code, String> {
+    fn conjunction(&mut self) -> Result<Expr, String> {
         let mut left = self.negation()?;
-        while self.takes_name("and") {
+        while self.eat_keyword("and") {
             let right = self.negation()?;
-            left = joined(&left, "and", &right);
+            left = binary(&left, "and", &right);
         }
         Ok(left)
     }
 
-    fn negation(&mut self) -> Result<Code, String> {
+    fn negation(&mut self) -> Result<Expr, String> {
         let mut count = 0;
-        while self.takes_name("not") {
+        while self.eat_keyword("not") {
             count += 1;
         }
         let expr = self.comparison()?;
         Ok(match count {
             0 => expr,
-            count if count % 2 == 1 => Code::new(format!("(not {})", expr.text), Kind::Other),
-            _ => Code::new(format!("(not (not {}))", expr.text), Kind::Other),
+            count if count % 2 == 1 => Expr::new(format!("(not {})", expr.text), ValueType::Other),
+            _ => Expr::new(format!("(not (not {}))", expr.text), ValueType::Other),
         })
     }
 
-    fn comparison(&mut self) -> Result<Code, String> {
+    fn comparison(&mut self) -> Result<Expr, String> {
         let left = self.sum()?;
         let Some(operator) = self.comparator() else {
             return Ok(left);
@@ -208,70 +208,70 @@ impl Reader<'_> {
         if self.comparator().is_some() {
             return Err("compare two values at a time, and join that with `and`".to_owned());
         }
-        Ok(joined(&left, operator, &right))
+        Ok(binary(&left, operator, &right))
     }
 
     fn comparator(&mut self) -> Option<&'static str> {
         for punct in ["==", "!=", "<=", ">=", "<", ">"] {
-            if self.takes_sign(punct) {
+            if self.eat_punct(punct) {
                 return Some(punct);
             }
         }
-        if self.takes_sign("<>") {
+        if self.eat_punct("<>") {
             return Some("!=");
         }
-        if self.takes_name("in") {
+        if self.eat_keyword("in") {
             return Some("in");
         }
-        if self.takes_name("is") {
-            return Some(if self.takes_name("not") { "!=" } else { "==" });
+        if self.eat_keyword("is") {
+            return Some(if self.eat_keyword("not") { "!=" } else { "==" });
         }
         let is_not_in =
-            matches!(self.words.get(self.at + 1), Some(Word::Name(name)) if name == "in");
-        if is_not_in && self.takes_name("not") {
-            self.at += 1;
+            matches!(self.tokens.get(self.position + 1), Some(Token::Name(name)) if name == "in");
+        if is_not_in && self.eat_keyword("not") {
+            self.position += 1;
             return Some("not in");
         }
         None
     }
 
-    fn sum(&mut self) -> Result<Code, String> {
+    fn sum(&mut self) -> Result<Expr, String> {
         let mut left = self.product()?;
         loop {
             let operator = match () {
-                () if self.takes_sign("+") => "+",
-                () if self.takes_sign("-") => "-",
+                () if self.eat_punct("+") => "+",
+                () if self.eat_punct("-") => "-",
                 () => return Ok(left),
             };
             let right = self.product()?;
             let kind = if left.kind == right.kind {
                 left.kind
             } else {
-                Kind::Other
+                ValueType::Other
             };
-            left = Code::new(joined(&left, operator, &right).text, kind);
+            left = Expr::new(binary(&left, operator, &right).text, kind);
         }
     }
 
-    fn product(&mut self) -> Result<Code, String> {
-        let is_text = matches!(self.peek(), Some(Word::Text(_)));
+    fn product(&mut self) -> Result<Expr, String> {
+        let is_text = matches!(self.peek(), Some(Token::Str(_)));
         let mut left = self.unary()?;
         loop {
-            if self.takes_sign("%") {
-                if is_text || left.kind == Kind::Text {
-                    let values = self.formatted()?;
-                    left = Code::new(format!("({} | format({values}))", left.text), Kind::Text);
+            if self.eat_punct("%") {
+                if is_text || left.kind == ValueType::Text {
+                    let values = self.format_arguments()?;
+                    left = Expr::new(format!("({} | format({values}))", left.text), ValueType::Text);
                     continue;
                 }
                 let right = self.unary()?;
-                left = joined(&left, "%", &right);
-            } else if self.takes_sign("*") {
+                left = binary(&left, "%", &right);
+            } else if self.eat_punct("*") {
                 let right = self.unary()?;
-                left = joined(&left, "*", &right);
-            } else if self.takes_sign("//") {
+                left = binary(&left, "*", &right);
+            } else if self.eat_punct("//") {
                 let right = self.unary()?;
-                left = joined(&left, "//", &right);
-            } else if self.takes_sign("/") {
+                left = binary(&left, "//", &right);
+            } else if self.eat_punct("/") {
                 return Err("write // for a division of whole numbers".to_owned());
             } else {
                 return Ok(left);
@@ -280,37 +280,37 @@ impl Reader<'_> {
     }
 
     /// Parses the operands of string formatting: `'…' % (a, b)` or `'…' % a`.
-    fn formatted(&mut self) -> Result<String, String> {
-        if !self.takes_sign("(") {
+    fn format_arguments(&mut self) -> Result<String, String> {
+        if !self.eat_punct("(") {
             return Ok(self.unary()?.text);
         }
-        Ok(texts(&self.list(")")?))
+        Ok(comma_separated(&self.list(")")?))
     }
 
-    fn unary(&mut self) -> Result<Code, String> {
-        if self.takes_sign("-") {
+    fn unary(&mut self) -> Result<Expr, String> {
+        if self.eat_punct("-") {
             let expr = self.postfix()?;
-            return Ok(Code::new(format!("(-{})", expr.text), Kind::Other));
+            return Ok(Expr::new(format!("(-{})", expr.text), ValueType::Other));
         }
         self.postfix()
     }
 
-    fn postfix(&mut self) -> Result<Code, String> {
+    fn postfix(&mut self) -> Result<Expr, String> {
         let mut expr = self.atom()?;
         loop {
-            if self.takes_sign(".") {
-                let Some(Word::Name(name)) = self.next().cloned() else {
+            if self.eat_punct(".") {
+                let Some(Token::Name(name)) = self.next().cloned() else {
                     return Err("a name is missing after the dot".to_owned());
                 };
-                expr = if self.takes_sign("(") {
+                expr = if self.eat_punct("(") {
                     let arguments = self.list(")")?;
                     method(&expr, &name, &arguments)?
                 } else {
-                    names::attribute(&expr, &name)?
+                    attributes::attribute(&expr, &name)?
                 };
-            } else if self.takes_sign("[") {
+            } else if self.eat_punct("[") {
                 let index = self.expression()?;
-                if self.takes_sign(":") {
+                if self.eat_punct(":") {
                     return Err("parts of lists and texts ([a:b]) are not known here: use `% if loop.index < …:`".to_owned());
                 }
                 self.expect("]")?;
@@ -321,70 +321,70 @@ impl Reader<'_> {
         }
     }
 
-    fn indexed(&self, base: &Code, index: &Code) -> Result<Code, String> {
+    fn indexed(&self, base: &Expr, index: &Expr) -> Result<Expr, String> {
         let kind = match base.kind {
-            Kind::Groups => {
-                self.expect_group(&index.text)?;
-                Kind::Instances
+            ValueType::Groups => {
+                self.check_group(&index.text)?;
+                ValueType::Instances
             }
-            Kind::Instances => Kind::Instance,
-            Kind::Tags | Kind::Text => Kind::Text,
-            _ => Kind::Other,
+            ValueType::Instances => ValueType::Instance,
+            ValueType::Tags | ValueType::Text => ValueType::Text,
+            _ => ValueType::Other,
         };
-        Ok(Code::new(format!("{}[{}]", base.text, index.text), kind))
+        Ok(Expr::new(format!("{}[{}]", base.text, index.text), kind))
     }
 
     /// Checks that a literal group name was given on the command line. Computed names are not checked.
-    fn expect_group(&self, index: &str) -> Result<(), String> {
+    fn check_group(&self, index: &str) -> Result<(), String> {
         let Ok(name) = serde_json::from_str::<String>(index) else {
             return Ok(());
         };
-        if self.known.groups.contains(&name.as_str()) {
+        if self.scope.groups.contains(&name.as_str()) {
             return Ok(());
         }
         Err(format!(
             "the security group {name:?} was not asked for: --security-group has {}",
-            self.known.groups.join(", ")
+            self.scope.groups.join(", ")
         ))
     }
 
-    fn atom(&mut self) -> Result<Code, String> {
+    fn atom(&mut self) -> Result<Expr, String> {
         match self.next().cloned() {
-            Some(Word::Number(number)) => {
+            Some(Token::Number(number)) => {
                 let is_number = number.bytes().all(|digit| digit.is_ascii_digit());
                 if !is_number {
                     return Err(format!("{number} is no whole number"));
                 }
-                Ok(Code::new(number, Kind::Other))
+                Ok(Expr::new(number, ValueType::Other))
             }
-            Some(Word::Text(mut text)) => {
-                while let Some(Word::Text(more)) = self.peek() {
+            Some(Token::Str(mut text)) => {
+                while let Some(Token::Str(more)) = self.peek() {
                     text += more;
-                    self.at += 1;
+                    self.position += 1;
                 }
-                Ok(Code::new(quoted(&text), Kind::Text))
+                Ok(Expr::new(quoted(&text), ValueType::Text))
             }
-            Some(Word::Sign("(")) => {
+            Some(Token::Punct("(")) => {
                 let expr = self.expression()?;
                 self.expect(")")?;
-                Ok(Code::new(format!("({})", expr.text), expr.kind))
+                Ok(Expr::new(format!("({})", expr.text), expr.kind))
             }
-            Some(Word::Sign("[")) => {
+            Some(Token::Punct("[")) => {
                 let items = self.list("]")?;
-                Ok(Code::new(format!("[{}]", texts(&items)), Kind::Other))
+                Ok(Expr::new(format!("[{}]", comma_separated(&items)), ValueType::Other))
             }
-            Some(Word::Sign("{")) => Err(
+            Some(Token::Punct("{")) => Err(
                 "dictionaries are not known here: write `% if … elif …`, or give the instances a tag"
                     .to_owned(),
             ),
-            Some(Word::Name(name)) if self.takes_sign("(") => self.function(&name),
-            Some(Word::Name(name)) => self.name(&name),
-            Some(Word::Sign(punct)) => Err(format!("a value is expected before {punct}")),
+            Some(Token::Name(name)) if self.eat_punct("(") => self.function(&name),
+            Some(Token::Name(name)) => self.name(&name),
+            Some(Token::Punct(punct)) => Err(format!("a value is expected before {punct}")),
             None => Err("a value is missing at the end".to_owned()),
         }
     }
 
-    fn name(&self, name: &str) -> Result<Code, String> {
+    fn name(&self, name: &str) -> Result<Expr, String> {
         let constant = match name {
             "None" => Some("none"),
             "True" => Some("true"),
@@ -392,15 +392,15 @@ impl Reader<'_> {
             _ => None,
         };
         if let Some(constant) = constant {
-            return Ok(Code::new(constant.to_owned(), Kind::Other));
+            return Ok(Expr::new(constant.to_owned(), ValueType::Other));
         }
-        let variables = self.known.variables.iter().rev();
+        let variables = self.scope.variables.iter().rev();
         if let Some((_, kind)) = variables.clone().find(|(variable, _)| variable == name) {
-            return Ok(Code::new(format!("{PREFIX}{name}"), *kind));
+            return Ok(Expr::new(format!("{VARIABLE_PREFIX}{name}"), *kind));
         }
         match name {
-            "instances" => Ok(Code::new("groups".to_owned(), Kind::Groups)),
-            "loop" if self.known.is_in_loop => Ok(Code::new("loop".to_owned(), Kind::Loop)),
+            "instances" => Ok(Expr::new("groups".to_owned(), ValueType::Groups)),
+            "loop" if self.scope.is_in_loop => Ok(Expr::new("loop".to_owned(), ValueType::Loop)),
             _ => {
                 let mut available: Vec<_> = variables.map(|(available, _)| available.as_str()).collect();
                 available.push("instances");
@@ -412,26 +412,26 @@ impl Reader<'_> {
         }
     }
 
-    fn function(&mut self, name: &str) -> Result<Code, String> {
+    fn function(&mut self, name: &str) -> Result<Expr, String> {
         let arguments = self.list(")")?;
         let filtered = |filter: &str, kind| match arguments.as_slice() {
-            [argument] => Ok(Code::new(format!("({} | {filter})", argument.text), kind)),
+            [argument] => Ok(Expr::new(format!("({} | {filter})", argument.text), kind)),
             _ => Err(format!("{name}() takes one value here")),
         };
-        let kind = arguments.first().map_or(Kind::Other, |argument| argument.kind);
+        let kind = arguments.first().map_or(ValueType::Other, |argument| argument.kind);
         match name {
-            "len" => filtered("length", Kind::Other),
-            "str" | "unicode" => filtered("string", Kind::Text),
-            "int" => filtered("int", Kind::Other),
+            "len" => filtered("length", ValueType::Other),
+            "str" | "unicode" => filtered("string", ValueType::Text),
+            "int" => filtered("int", ValueType::Other),
             "reversed" => filtered("reverse", kind),
             "list" => filtered("list", kind),
             // Instances are already sorted by ID.
-            "sorted" if kind == Kind::Instances => filtered("list", kind),
-            "sorted" if kind == Kind::Groups => filtered("list", Kind::Groups),
+            "sorted" if kind == ValueType::Instances => filtered("list", kind),
+            "sorted" if kind == ValueType::Groups => filtered("list", ValueType::Groups),
             "sorted" => filtered("sort", kind),
-            "range" => Ok(Code::new(
-                format!("range({})", texts(&arguments)),
-                Kind::Other,
+            "range" => Ok(Expr::new(
+                format!("range({})", comma_separated(&arguments)),
+                ValueType::Other,
             )),
             "enumerate" => Err(
                 "write enumerate(…) only as in `% for number, instance in enumerate(…):`"
@@ -444,16 +444,16 @@ impl Reader<'_> {
     }
 
     /// Parses comma-separated expressions up to and including the delimiter `end`.
-    fn list(&mut self, end: &str) -> Result<Vec<Code>, String> {
+    fn list(&mut self, end: &str) -> Result<Vec<Expr>, String> {
         let mut items = Vec::new();
-        while !self.takes_sign(end) {
-            if self.words.get(self.at + 1) == Some(&Word::Sign("=")) {
+        while !self.eat_punct(end) {
+            if self.tokens.get(self.position + 1) == Some(&Token::Punct("=")) {
                 return Err(
                     "values with a name (name=…) are not known here: leave them out".to_owned(),
                 );
             }
             items.push(self.expression()?);
-            if !self.takes_sign(",") {
+            if !self.eat_punct(",") {
                 self.expect(end)?;
                 break;
             }
@@ -462,26 +462,26 @@ impl Reader<'_> {
     }
 }
 
-fn joined(left: &Code, operator: &str, right: &Code) -> Code {
-    Code::new(
+fn binary(left: &Expr, operator: &str, right: &Expr) -> Expr {
+    Expr::new(
         format!("({} {operator} {})", left.text, right.text),
-        Kind::Other,
+        ValueType::Other,
     )
 }
 
-fn texts(exprs: &[Code]) -> String {
+fn comma_separated(exprs: &[Expr]) -> String {
     let texts: Vec<_> = exprs.iter().map(|expr| expr.text.as_str()).collect();
     texts.join(", ")
 }
 
 /// Translates the method call `base.name(arguments)`.
-fn method(base: &Code, name: &str, arguments: &[Code]) -> Result<Code, String> {
+fn method(base: &Expr, name: &str, arguments: &[Expr]) -> Result<Expr, String> {
     let text = &base.text;
-    let is_mapping = matches!(base.kind, Kind::Groups | Kind::Tags | Kind::Other);
+    let is_mapping = matches!(base.kind, ValueType::Groups | ValueType::Tags | ValueType::Other);
     let expr = match (name, arguments) {
         ("get", [key]) if is_mapping => (
             format!("({text}[{0}] if {0} in {text} else none)", key.text),
-            Kind::Other,
+            ValueType::Other,
         ),
         ("get", [key, other]) if is_mapping => (
             format!(
@@ -490,33 +490,33 @@ fn method(base: &Code, name: &str, arguments: &[Code]) -> Result<Code, String> {
             ),
             other.kind,
         ),
-        ("has_key", [key]) if is_mapping => (format!("({} in {text})", key.text), Kind::Other),
-        ("items" | "iteritems", []) if base.kind == Kind::Groups => {
-            (format!("({text} | items)"), Kind::Pairs)
+        ("has_key", [key]) if is_mapping => (format!("({} in {text})", key.text), ValueType::Other),
+        ("items" | "iteritems", []) if base.kind == ValueType::Groups => {
+            (format!("({text} | items)"), ValueType::Pairs)
         }
-        ("items" | "iteritems", []) if is_mapping => (format!("({text} | items)"), Kind::Other),
-        ("keys" | "iterkeys", []) if base.kind == Kind::Groups => (text.clone(), Kind::Groups),
-        ("keys" | "iterkeys", []) if is_mapping => (text.clone(), Kind::Other),
+        ("items" | "iteritems", []) if is_mapping => (format!("({text} | items)"), ValueType::Other),
+        ("keys" | "iterkeys", []) if base.kind == ValueType::Groups => (text.clone(), ValueType::Groups),
+        ("keys" | "iterkeys", []) if is_mapping => (text.clone(), ValueType::Other),
         ("replace", [from, to]) => (
             format!("({text} | replace({}, {}))", from.text, to.text),
-            Kind::Text,
+            ValueType::Text,
         ),
-        ("lower", []) => (format!("({text} | lower)"), Kind::Text),
-        ("upper", []) => (format!("({text} | upper)"), Kind::Text),
-        ("strip", []) => (format!("({text} | trim)"), Kind::Text),
+        ("lower", []) => (format!("({text} | lower)"), ValueType::Text),
+        ("upper", []) => (format!("({text} | upper)"), ValueType::Text),
+        ("strip", []) => (format!("({text} | trim)"), ValueType::Text),
         ("startswith", [part]) => (
             format!("({text} is startingwith({}))", part.text),
-            Kind::Other,
+            ValueType::Other,
         ),
         ("endswith", [part]) => (
             format!("({text} is endingwith({}))", part.text),
-            Kind::Other,
+            ValueType::Other,
         ),
         ("split", [part]) => (
             format!("({text} | split({}) | list)", part.text),
-            Kind::Other,
+            ValueType::Other,
         ),
-        ("join", [list]) => (format!("({} | join({text}))", list.text), Kind::Text),
+        ("join", [list]) => (format!("({} | join({text}))", list.text), ValueType::Text),
         _ => {
             return Err(format!(
                 ".{name}() is not known here, or not with these values: tags have get and items, texts have replace, lower, \
@@ -524,5 +524,5 @@ fn method(base: &Code, name: &str, arguments: &[Code]) -> Result<Code, String> {
             ));
         }
     };
-    Ok(Code::new(expr.0, expr.1))
+    Ok(Expr::new(expr.0, expr.1))
 }

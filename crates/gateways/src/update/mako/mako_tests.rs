@@ -2,7 +2,7 @@ use proptest::prelude::*;
 
 use super::*;
 
-fn refused(text: &str) -> Fault {
+fn translate_error(text: &str) -> TranslateError {
     translate(text, &["web", "api"]).unwrap_err()
 }
 
@@ -70,12 +70,12 @@ fn unsupported_syntax_reports_line_and_alternative() {
             "loop.index",
         ),
     ] {
-        let error = refused(text);
+        let error = translate_error(text);
         assert!(error.message.contains(expected), "{text}: {error:?}");
         assert_eq!(error.line, line, "{text}: {error:?}");
     }
     let deep = format!("${{ {}1{} }}", "(".repeat(5000), ")".repeat(5000));
-    assert!(refused(&deep).message.contains("deep"));
+    assert!(translate_error(&deep).message.contains("deep"));
 }
 
 #[test]
@@ -91,7 +91,7 @@ fn trim_filter_is_applied() {
 }
 
 /// Generates random sequences of template fragments, mixed with arbitrary characters.
-fn anything() -> impl Strategy<Value = String> {
+fn arbitrary_template() -> impl Strategy<Value = String> {
     let fragments = prop::sample::select(vec![
         "${",
         "}",
@@ -143,7 +143,7 @@ fn anything() -> impl Strategy<Value = String> {
 
 proptest! {
     #[test]
-    fn translate_never_panics_and_errors_have_valid_lines(text in anything()) {
+    fn translate_never_panics_and_errors_have_valid_lines(text in arbitrary_template()) {
         is_mako(&text);
         if let Err(error) = translate(&text, &["web"]) {
             let lines = text.matches('\n').count() + 1;

@@ -5,21 +5,21 @@
 //! replacement. The translation preserves line numbers, so that the engine's errors point at the original line.
 
 mod expression;
-mod names;
-mod words;
+mod attributes;
+mod lexer;
 
-use expression::{Code, Kind, Known, PREFIX};
-use words::Word;
+use expression::{Expr, ValueType, Scope, VARIABLE_PREFIX};
+use lexer::Token;
 
 /// An error in a Mako template, with its 1-based line number.
 #[derive(Debug, PartialEq, Eq)]
-pub(super) struct Fault {
+pub(super) struct TranslateError {
     pub(super) line: usize,
     pub(super) message: String,
 }
 
 /// The keywords that can follow `%` on a control line.
-const CONTROLS: [&str; 12] = [
+const CONTROL_KEYWORDS: [&str; 12] = [
     "for", "endfor", "if", "elif", "else", "endif", "while", "endwhile", "try", "endtry", "with",
     "endwith",
 ];
@@ -34,7 +34,7 @@ pub(super) fn is_mako(text: &str) -> bool {
                 .split(|c: char| !c.is_alphanumeric())
                 .next()
         });
-        keyword.flatten().is_some_and(|keyword| CONTROLS.contains(&keyword))
+        keyword.flatten().is_some_and(|keyword| CONTROL_KEYWORDS.contains(&keyword))
     };
     if text.lines().any(is_control) {
         return true;
@@ -54,9 +54,9 @@ pub(super) fn is_mako(text: &str) -> bool {
 }
 
 /// Translates a Mako template. `groups` are the security groups given on the command line.
-pub(super) fn translate(text: &str, groups: &[&str]) -> Result<String, Fault> {
+pub(super) fn translate(text: &str, groups: &[&str]) -> Result<String, TranslateError> {
     let text = text.replace("\r\n", "\n");
-    let mut translator = Writer {
+    let mut translator = Translator {
         rest: &text,
         line: 1,
         groups,
@@ -64,28 +64,28 @@ pub(super) fn translate(text: &str, groups: &[&str]) -> Result<String, Fault> {
         blocks: Vec::new(),
         variables: Vec::new(),
     };
-    translator.write().map_err(|message| Fault {
+    translator.run().map_err(|message| TranslateError {
         line: translator.line,
         message,
     })?;
     match translator.blocks.last() {
         None => Ok(translator.output),
-        Some(open) => Err(Fault {
+        Some(open) => Err(TranslateError {
             line: open.line,
-            message: format!("`% {}` has no `% end{}` after it", open.word, open.word),
+            message: format!("`% {}` has no `% end{}` after it", open.keyword, open.keyword),
         }),
     }
 }
 
 /// An open `for` or `if` block.
 struct Block {
-    word: &'static str,
+    keyword: &'static str,
     line: usize,
     /// The number of variables defined before the block.
-    variables: usize,
+    outer_variables: usize,
 }
 
-struct Writer<'a> {
+struct Translator<'a> {
     /// The remaining input.
     rest: &'a str,
     /// The line number at which `rest` starts.
@@ -93,17 +93,17 @@ struct Writer<'a> {
     groups: &'a [&'a str],
     output: String,
     blocks: Vec<Block>,
-    variables: Vec<(String, Kind)>,
+    variables: Vec<(String, ValueType)>,
 }
 
 /// The delimiters that end a run of literal text.
-const MARKS: [&str; 4] = ["${", "<%", "</%", "\\\n"];
+const DELIMITERS: [&str; 4] = ["${", "<%", "</%", "\\\n"];
 
-impl<'a> Writer<'a> {
-    fn write(&mut self) -> Result<(), String> {
+impl<'a> Translator<'a> {
+    fn run(&mut self) -> Result<(), String> {
         let mut is_line_start = true;
         while !self.rest.is_empty() {
-            if is_line_start && self.line_of_its_own()? {
+            if is_line_start && self.control_line()? {
                 continue;
             }
             is_line_start = false;
@@ -118,10 +118,10 @@ impl<'a> Writer<'a> {
                 self.advance(2);
                 is_line_start = true;
             } else {
-                let until = MARKS.iter().filter_map(|delimiter| rest.find(delimiter)).min();
+                let until = DELIMITERS.iter().filter_map(|delimiter| rest.find(delimiter)).min();
                 let until = until.unwrap_or(rest.len());
                 let end = rest.find('\n').map_or(until, |end| until.min(end + 1));
-                self.text(&rest[..end]);
+                self.emit_text(&rest[..end]);
                 self.advance(end);
                 is_line_start = rest[..end].ends_with('\n');
             }
@@ -137,7 +137,7 @@ impl<'a> Writer<'a> {
 
     /// Emits literal text, escaping the engine's delimiters. A trailing brace is also escaped, because a tag may follow
     /// it.
-    fn text(&mut self, text: &str) {
+    fn emit_text(&mut self, text: &str) {
         let mut chars = text.chars().peekable();
         while let Some(c) = chars.next() {
             match (c, chars.peek()) {
@@ -149,7 +149,7 @@ impl<'a> Writer<'a> {
 
     /// Translates a control line (`%`) or comment line (`##`), including its continuation lines. Returns whether it
     /// consumed a line.
-    fn line_of_its_own(&mut self) -> Result<bool, String> {
+    fn control_line(&mut self) -> Result<bool, String> {
         let trimmed = self.rest.trim_start_matches([' ', '\t']);
         if let Some(more) = trimmed.strip_prefix("%%") {
             let indent = self.rest.len() - trimmed.len();
@@ -186,10 +186,10 @@ impl<'a> Writer<'a> {
         Ok(true)
     }
 
-    fn known(&self) -> Known<'_> {
-        Known {
+    fn scope(&self) -> Scope<'_> {
+        Scope {
             variables: &self.variables,
-            is_in_loop: self.blocks.iter().any(|block| block.word == "for"),
+            is_in_loop: self.blocks.iter().any(|block| block.keyword == "for"),
             groups: self.groups,
         }
     }
@@ -236,38 +236,38 @@ impl<'a> Writer<'a> {
 
     fn begin(&mut self, keyword: &'static str) {
         self.blocks.push(Block {
-            word: keyword,
+            keyword,
             line: self.line,
-            variables: self.variables.len(),
+            outer_variables: self.variables.len(),
         });
     }
 
     fn end(&mut self) {
         if let Some(block) = self.blocks.pop()
-            && block.word == "for"
+            && block.keyword == "for"
         {
-            self.variables.truncate(block.variables);
+            self.variables.truncate(block.outer_variables);
         }
     }
 
     fn expect_open(&self, expected: &str, keyword: &str) -> Result<(), String> {
         match self.blocks.last() {
-            Some(block) if block.word == expected => Ok(()),
+            Some(block) if block.keyword == expected => Ok(()),
             Some(block) => Err(format!(
                 "`% {keyword}` stands within `% {}` of line {}, which has not ended",
-                block.word, block.line
+                block.keyword, block.line
             )),
             None => Err(format!("`% {keyword}` has no `% {expected} …:` before it")),
         }
     }
 
     fn condition(&self, keyword: &str, text: &str) -> Result<String, String> {
-        let tokens = self.before_colon(keyword, text)?;
-        Ok(expression::read(&tokens, &self.known())?.text)
+        let tokens = self.tokens_before_colon(keyword, text)?;
+        Ok(expression::parse(&tokens, &self.scope())?.text)
     }
 
-    fn before_colon(&self, keyword: &str, text: &str) -> Result<Vec<Word>, String> {
-        let (tokens, end, length) = words::read(text, &[":"])?;
+    fn tokens_before_colon(&self, keyword: &str, text: &str) -> Result<Vec<Token>, String> {
+        let (tokens, end, length) = lexer::tokenize(text, &[":"])?;
         let after = text[length..].trim();
         match end {
             Some(_) if after.is_empty() || after.starts_with('#') => Ok(tokens),
@@ -279,17 +279,17 @@ impl<'a> Writer<'a> {
     }
 
     fn begin_for(&mut self, text: &str) -> Result<String, String> {
-        let tokens = self.before_colon("for", text)?;
-        let is_in = |token: &Word| matches!(token, Word::Name(name) if name == "in");
+        let tokens = self.tokens_before_colon("for", text)?;
+        let is_in = |token: &Token| matches!(token, Token::Name(name) if name == "in");
         let Some(in_index) = tokens.iter().position(is_in) else {
             return Err("write `% for instance in instances['GROUP']:`".to_owned());
         };
-        let is_operand = |token: &&Word| !matches!(token, Word::Sign("(" | ")" | ","));
+        let is_operand = |token: &&Token| !matches!(token, Token::Punct("(" | ")" | ","));
         let names: Vec<_> = tokens[..in_index].iter().filter(is_operand).collect();
         let names: Option<Vec<_>> = names
             .iter()
             .map(|token| match token {
-                Word::Name(name) => Some(name.clone()),
+                Token::Name(name) => Some(name.clone()),
                 _ => None,
             })
             .collect();
@@ -298,16 +298,16 @@ impl<'a> Writer<'a> {
             return Err("one or two names are expected between `for` and `in`".to_owned());
         };
         let iterable = &tokens[in_index + 1..];
-        let opening = [Word::Name("enumerate".to_owned()), Word::Sign("(")];
+        let opening = [Token::Name("enumerate".to_owned()), Token::Punct("(")];
         let enumerated = iterable
             .strip_prefix(&opening)
-            .and_then(|rest| rest.strip_suffix(&[Word::Sign(")")]));
-        let expr = expression::read(enumerated.unwrap_or(iterable), &self.known())?;
+            .and_then(|rest| rest.strip_suffix(&[Token::Punct(")")]));
+        let expr = expression::parse(enumerated.unwrap_or(iterable), &self.scope())?;
         self.begin("for");
-        let prefixed = |name: &String| format!("{PREFIX}{name}");
+        let prefixed = |name: &String| format!("{VARIABLE_PREFIX}{name}");
         match (names.as_slice(), enumerated) {
             ([number, name], Some(_)) => {
-                self.variables.push((number.clone(), Kind::Other));
+                self.variables.push((number.clone(), ValueType::Other));
                 self.variables.push((name.clone(), expr.kind.element()));
                 Ok(format!(
                     "{{% for {} in {} %}}{{% set {} = loop.index0 %}}",
@@ -325,8 +325,8 @@ impl<'a> Writer<'a> {
             }
             (names, None) => {
                 let kinds = match expr.kind {
-                    Kind::Pairs => [Kind::GroupName, Kind::Instances],
-                    _ => [Kind::Other, Kind::Other],
+                    ValueType::Pairs => [ValueType::GroupName, ValueType::Instances],
+                    _ => [ValueType::Other, ValueType::Other],
                 };
                 self.variables.extend(names.iter().cloned().zip(kinds));
                 let names: Vec<_> = names.iter().map(prefixed).collect();
@@ -337,8 +337,8 @@ impl<'a> Writer<'a> {
 
     /// Translates `${…}`. `inner` is the input after `${`.
     fn substitution(&mut self, inner: &'a str) -> Result<(), String> {
-        let (tokens, end, mut length) = words::read(inner, &["|", "}"])?;
-        let Code { mut text, .. } = expression::read(&tokens, &self.known())?;
+        let (tokens, end, mut length) = lexer::tokenize(inner, &["|", "}"])?;
+        let Expr { mut text, .. } = expression::parse(&tokens, &self.scope())?;
         match end {
             Some("}") => {}
             Some(_) => {
@@ -376,7 +376,7 @@ impl<'a> Writer<'a> {
                 .find(end)
                 .ok_or_else(|| format!("`{begin}` has no `{end}` after it"))?;
             match begin {
-                "<%text>" => self.text(&inner[..length]),
+                "<%text>" => self.emit_text(&inner[..length]),
                 _ => {
                     let lines = "\n".repeat(inner[..length].matches('\n').count());
                     self.output
@@ -415,12 +415,12 @@ impl<'a> Writer<'a> {
                 "Python is not run here, so `{statement}` means nothing: there is `<% name = value %>`, and `% for` and `% if` for the rest"
             )
         };
-        let (tokens, _, _) = words::read(statement, &[]).map_err(|_| unsupported())?;
-        let Some(([Word::Name(name), Word::Sign("=")], value)) = tokens.split_at_checked(2) else {
+        let (tokens, _, _) = lexer::tokenize(statement, &[]).map_err(|_| unsupported())?;
+        let Some(([Token::Name(name), Token::Punct("=")], value)) = tokens.split_at_checked(2) else {
             return Err(unsupported());
         };
-        let enclosing_loop = self.blocks.iter().rev().find(|block| block.word == "for");
-        let outer_variables = enclosing_loop.map_or(0, |block| block.variables);
+        let enclosing_loop = self.blocks.iter().rev().find(|block| block.keyword == "for");
+        let outer_variables = enclosing_loop.map_or(0, |block| block.outer_variables);
         if self.variables[..outer_variables]
             .iter()
             .any(|(variable, _)| variable == name)
@@ -429,9 +429,9 @@ impl<'a> Writer<'a> {
                 "{name} is from outside of `% for`, and does not keep a new value from round to round: loop.index counts them"
             ));
         }
-        let expr = expression::read(value, &self.known())?;
+        let expr = expression::parse(value, &self.scope())?;
         self.variables.push((name.clone(), expr.kind));
-        Ok(format!("{{%+ set {PREFIX}{name} = {} +%}}", expr.text))
+        Ok(format!("{{%+ set {VARIABLE_PREFIX}{name} = {} +%}}", expr.text))
     }
 }
 

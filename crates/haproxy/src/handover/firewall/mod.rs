@@ -19,16 +19,16 @@ use serde::{Deserialize, Serialize};
 use tokio::io::AsyncWriteExt as _;
 use tokio::process::Command;
 
-use crate::binary::in_path;
+use crate::binary::search_paths;
 
 pub(super) use nft::NftTable;
 pub(super) use recent::RecentRules;
 
 /// How long armed rules match unless they are disarmed or re-armed. The kernel enforces this limit.
-pub(crate) const ARMED: Duration = Duration::from_secs(2);
+pub(crate) const ARM_TTL: Duration = Duration::from_secs(2);
 
 /// The time limit for one run of `iptables` or `nft`.
-const DEADLINE: Duration = Duration::from_secs(10);
+const COMMAND_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// The program that installs the firewall rules.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -81,9 +81,9 @@ impl FirewallChoice {
     }
 
     /// Returns a missing program of the first candidate, unless some candidate is fully installed.
-    pub(crate) fn missing(self) -> Option<&'static str> {
+    pub(crate) fn missing_program(self) -> Option<&'static str> {
         let mut missing = self.candidates().iter().map(|candidate| {
-            let is_installed = |name: &&str| in_path(name).iter().any(|path| path.is_file());
+            let is_installed = |name: &&str| search_paths(name).iter().any(|path| path.is_file());
             candidate.programs().into_iter().find(|name| !is_installed(name))
         });
         let first = missing.next()??;
@@ -108,17 +108,17 @@ pub enum FirewallError {
         program: &'static str,
         source: io::Error,
     },
-    #[error("{program} timed out after {} s", DEADLINE.as_secs())]
+    #[error("{program} timed out after {} s", COMMAND_TIMEOUT.as_secs())]
     TimedOut {
         program: &'static str,
     },
     /// The program exited with an error.
-    #[error("{program} {arguments} failed: {words}")]
-    Refused {
+    #[error("{program} {arguments} failed: {stderr}")]
+    Failed {
         program: &'static str,
         arguments: String,
         /// The start of the program's standard error.
-        words: String,
+        stderr: String,
         /// The exit code, or `None` if a signal killed the program.
         status: Option<i32>,
     },
@@ -203,7 +203,7 @@ impl Firewall {
 }
 
 /// Runs `program` with a timeout, writing `input` to its standard input.
-async fn call(
+async fn run_command(
     program: &'static str,
     arguments: &[&str],
     input: &str,
@@ -224,17 +224,17 @@ async fn call(
         }
         child.wait_with_output().await.map_err(run_error)
     };
-    let output = tokio::time::timeout(DEADLINE, execution)
+    let output = tokio::time::timeout(COMMAND_TIMEOUT, execution)
         .await
         .map_err(|_| FirewallError::TimedOut { program })??;
     if output.status.success() {
         return Ok(output);
     }
     let stderr = String::from_utf8_lossy(&output.stderr);
-    Err(FirewallError::Refused {
+    Err(FirewallError::Failed {
         program,
         arguments: arguments.join(" "),
-        words: stderr.trim().chars().take(500).collect(),
+        stderr: stderr.trim().chars().take(500).collect(),
         status: output.status.code(),
     })
 }

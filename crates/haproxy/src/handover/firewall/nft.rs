@@ -4,7 +4,7 @@
 use std::collections::BTreeSet;
 use std::net::SocketAddr;
 
-use super::{ARMED, FirewallError, Target, call};
+use super::{ARM_TTL, FirewallError, Target, run_command};
 
 /// A per-node table in the `inet` family, which covers IPv4 and IPv6.
 #[derive(Debug, Clone)]
@@ -30,7 +30,7 @@ impl NftTable {
              chain input {{\ntype filter hook input priority -10; policy accept;\n{}\n}}\n}}\n",
             rules.join("\n")
         );
-        run(&script).await?;
+        run_script(&script).await?;
         Ok(Self {
             name,
             ports: sockets.iter().map(SocketAddr::port).collect(),
@@ -42,7 +42,7 @@ impl NftTable {
         let name = &self.name;
         let elements = self.ports.iter();
         let elements: Vec<_> = elements
-            .map(|port| format!("{port} timeout {}s", ARMED.as_secs()))
+            .map(|port| format!("{port} timeout {}s", ARM_TTL.as_secs()))
             .collect();
         let add = match elements.as_slice() {
             [] => String::new(),
@@ -51,18 +51,18 @@ impl NftTable {
                 elements.join(",\n")
             ),
         };
-        run(&format!("flush set inet {name} armed\n{add}")).await
+        run_script(&format!("flush set inet {name} armed\n{add}")).await
     }
 
     /// Stops the rules from matching.
     pub(super) async fn disarm(&self) -> Result<(), FirewallError> {
-        run(&format!("flush set inet {} armed\n", self.name)).await
+        run_script(&format!("flush set inet {} armed\n", self.name)).await
     }
 
     /// Removes the node's table and returns whether it is gone.
     pub(super) async fn remove(chain: &str) -> bool {
         let name = table_name(chain);
-        match run(&format!(
+        match run_script(&format!(
             "add table inet {name}\ndelete table inet {name}\n"
         ))
         .await
@@ -95,8 +95,8 @@ fn rule(socket: SocketAddr, target: Target) -> String {
     )
 }
 
-async fn run(script: &str) -> Result<(), FirewallError> {
-    call("nft", &["-f", "-"], script).await.map(|_| ())
+async fn run_script(script: &str) -> Result<(), FirewallError> {
+    run_command("nft", &["-f", "-"], script).await.map(|_| ())
 }
 
 #[cfg(test)]

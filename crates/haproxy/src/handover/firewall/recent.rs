@@ -8,10 +8,10 @@ use std::path::PathBuf;
 
 use hafleet_kit::file;
 
-use super::{ARMED, FirewallError, Target, call};
+use super::{ARM_TTL, FirewallError, Target, run_command};
 
 /// How long iptables waits for the xtables lock if another program holds it.
-const LOCK_SECS: &str = "3";
+const LOCK_WAIT_SECS: &str = "3";
 
 /// The installed IPv4 and IPv6 rules.
 #[derive(Debug, Clone)]
@@ -28,7 +28,7 @@ struct Family {
     unspecified: &'static str,
 }
 
-fn both(programs: [&'static str; 2]) -> [Family; 2] {
+fn both_families(programs: [&'static str; 2]) -> [Family; 2] {
     let [ipv4, ipv6] = programs;
     [
         Family {
@@ -54,11 +54,11 @@ impl RecentRules {
     ) -> Result<Self, FirewallError> {
         if !Self::remove(programs, chain).await {
             // `remove` does not report why it failed. This call fails for the same reason, with iptables' own message.
-            let [first, _] = both(programs);
-            first.call(&["-N", chain]).await?;
+            let [first, _] = both_families(programs);
+            first.run(&["-N", chain]).await?;
         }
         let mut families = Vec::new();
-        for family in both(programs) {
+        for family in both_families(programs) {
             let destinations: BTreeSet<_> = sockets
                 .iter()
                 .filter_map(|socket| family.destination(*socket))
@@ -67,14 +67,14 @@ impl RecentRules {
                 continue;
             }
             families.push(family);
-            family.call(&["-N", chain]).await?;
+            family.run(&["-N", chain]).await?;
             for (address, port) in destinations {
                 let arguments = family.rule(chain, address, port, target);
                 let arguments: Vec<_> = arguments.iter().map(String::as_str).collect();
-                family.call(&arguments).await?;
+                family.run(&arguments).await?;
             }
             family
-                .call(&["-I", "INPUT", "-p", "tcp", "--syn", "-j", chain])
+                .run(&["-I", "INPUT", "-p", "tcp", "--syn", "-j", chain])
                 .await?;
         }
         let rules = Self {
@@ -82,14 +82,14 @@ impl RecentRules {
             families,
         };
         // The lists belong to root, so an agent that may change the firewall may still be unable to write them.
-        if let Err(error) = rules.may_be_armed() {
+        if let Err(error) = rules.check_lists_writable() {
             Self::remove(programs, chain).await;
             return Err(error);
         }
         Ok(rules)
     }
 
-    fn may_be_armed(&self) -> Result<(), FirewallError> {
+    fn check_lists_writable(&self) -> Result<(), FirewallError> {
         self.families.iter().try_for_each(|family| {
             let path = family.list_file(&self.chain);
             let opened = file::open(&path);
@@ -101,15 +101,15 @@ impl RecentRules {
 
     /// Makes the rules match for at most [`ARM_TTL`].
     pub(super) fn arm(&self) -> Result<(), FirewallError> {
-        self.write(|family| format!("+{}\n", family.unspecified))
+        self.write_lists(|family| format!("+{}\n", family.unspecified))
     }
 
     /// Stops the rules from matching.
     pub(super) fn disarm(&self) -> Result<(), FirewallError> {
-        self.write(|_| "/\n".to_owned())
+        self.write_lists(|_| "/\n".to_owned())
     }
 
-    fn write(&self, command_for: impl Fn(&Family) -> String) -> Result<(), FirewallError> {
+    fn write_lists(&self, command_for: impl Fn(&Family) -> String) -> Result<(), FirewallError> {
         for family in &self.families {
             let path = family.list_file(&self.chain);
             let opened = file::open(&path);
@@ -121,7 +121,7 @@ impl RecentRules {
 
     /// Removes the node's rules and chain, and returns whether nothing is left.
     pub(super) async fn remove(programs: [&'static str; 2], chain: &str) -> bool {
-        for family in both(programs) {
+        for family in both_families(programs) {
             if !family.remove(chain).await {
                 return false;
             }
@@ -131,12 +131,12 @@ impl RecentRules {
 }
 
 impl Family {
-    fn list(self, chain: &str) -> String {
+    fn list_name(self, chain: &str) -> String {
         format!("{chain}{}", self.suffix)
     }
 
     fn list_file(self, chain: &str) -> PathBuf {
-        PathBuf::from("/proc/net/xt_recent").join(self.list(chain))
+        PathBuf::from("/proc/net/xt_recent").join(self.list_name(chain))
     }
 
     /// Returns the address and port that a rule of this family must match to cover `socket`, or `None` if the socket
@@ -154,8 +154,8 @@ impl Family {
     }
 
     fn rule(self, chain: &str, address: Option<IpAddr>, port: u16, target: Target) -> Vec<String> {
-        let list = self.list(chain);
-        let seconds = ARMED.as_secs();
+        let list = self.list_name(chain);
+        let seconds = ARM_TTL.as_secs();
         let mut rule = format!("-A {chain} -p tcp --syn --dport {port}");
         if let Some(address) = address {
             rule.push_str(&format!(" -d {address}"));
@@ -174,33 +174,33 @@ impl Family {
     async fn remove(self, chain: &str) -> bool {
         let jump = ["-D", "INPUT", "-p", "tcp", "--syn", "-j", chain];
         loop {
-            match self.call(&jump).await {
+            match self.run(&jump).await {
                 Ok(()) => {}
-                Err(error) if is_absence(&error) => break,
+                Err(error) if is_not_found(&error) => break,
                 Err(_) => return false,
             }
         }
         for arguments in [["-F", chain], ["-X", chain]] {
-            match self.call(&arguments).await {
-                Err(error) if !is_absence(&error) => return false,
+            match self.run(&arguments).await {
+                Err(error) if !is_not_found(&error) => return false,
                 _ => {}
             }
         }
         true
     }
 
-    async fn call(self, arguments: &[&str]) -> Result<(), FirewallError> {
+    async fn run(self, arguments: &[&str]) -> Result<(), FirewallError> {
         // iptables-legacy waits for its lock; iptables-nft has none and ignores `-w`.
-        let all_arguments: Vec<_> = ["-w", LOCK_SECS].iter().chain(arguments).copied().collect();
-        call(self.program, &all_arguments, "").await.map(|_| ())
+        let all_arguments: Vec<_> = ["-w", LOCK_WAIT_SECS].iter().chain(arguments).copied().collect();
+        run_command(self.program, &all_arguments, "").await.map(|_| ())
     }
 }
 
 /// Returns whether the error means that the rule or chain does not exist. Exit status 3 and above means that iptables
 /// could not check. A program that is not installed cannot have left rules.
-fn is_absence(error: &FirewallError) -> bool {
+fn is_not_found(error: &FirewallError) -> bool {
     match error {
-        FirewallError::Refused { status, .. } => matches!(status, Some(1 | 2)),
+        FirewallError::Failed { status, .. } => matches!(status, Some(1 | 2)),
         FirewallError::Run { source, .. } => source.kind() == std::io::ErrorKind::NotFound,
         _ => false,
     }
@@ -212,7 +212,7 @@ mod tests {
 
     #[test]
     fn destination_matches_address_families_of_socket() {
-        let [ipv4, ipv6] = both(["iptables", "ip6tables"]);
+        let [ipv4, ipv6] = both_families(["iptables", "ip6tables"]);
         let wildcard_v6: SocketAddr = "[::]:80".parse().unwrap();
         let specific_v4: SocketAddr = "192.0.2.1:81".parse().unwrap();
         assert_eq!(ipv4.destination(wildcard_v6), Some((None, 80)));
@@ -224,7 +224,7 @@ mod tests {
     #[test]
     fn every_rule_expires_automatically() {
         for target in [Target::Drop, Target::Queue(7)] {
-            for family in both(["iptables", "ip6tables"]) {
+            for family in both_families(["iptables", "ip6tables"]) {
                 let rule = family.rule("C", None, 80, target).join(" ");
                 assert!(rule.contains("--rcheck --seconds 2"), "{rule}");
                 assert!(!rule.contains("NFQUEUE") || rule.contains("--queue-bypass"));

@@ -11,7 +11,7 @@ use super::Spec;
 use crate::spec::BindAddress;
 
 /// A port that a frontend bind or a load balancer listener declares.
-struct Wanted {
+struct DeclaredPort {
     path: String,
     /// The index of the frontend; `None` for a load balancer's listener.
     frontend: Option<usize>,
@@ -21,8 +21,8 @@ struct Wanted {
 }
 
 /// Returns the path and message of each conflict.
-pub(super) fn bound_twice(spec: &Spec) -> Vec<(String, String)> {
-    let raw = in_raw(spec);
+pub(super) fn port_conflicts(spec: &Spec) -> Vec<(String, String)> {
+    let raw = collect_raw_binds(spec);
     // A template decides which fields and raw lines it renders.
     if raw.is_empty() || spec.template.is_some() {
         return Vec::new();
@@ -33,7 +33,7 @@ pub(super) fn bound_twice(spec: &Spec) -> Vec<(String, String)> {
         let port = Some(*bind.ports.start()).filter(|start| start == bind.ports.end());
         by_port.entry(port).or_default().push((owner, bind));
     }
-    let conflict = |declared: &Wanted| {
+    let conflict = |declared: &DeclaredPort| {
         let candidates = [Some(declared.port), None].map(|port| by_port.get(&port));
         let mut others = candidates
             .into_iter()
@@ -43,7 +43,7 @@ pub(super) fn bound_twice(spec: &Spec) -> Vec<(String, String)> {
                 // A frontend may bind its own port twice.
                 owner.is_none() || *owner != declared.frontend
             });
-        let (owner, bind) = others.find(|(_, bind)| bind.divides(declared.address, declared.port))?;
+        let (owner, bind) = others.find(|(_, bind)| bind.overlaps(declared.address, declared.port))?;
         let frontend = owner.and_then(|owner| spec.frontends.get(owner));
         let name = frontend.map_or(bind.section, |frontend| Some(&frontend.name));
         Some(format!(
@@ -53,12 +53,12 @@ pub(super) fn bound_twice(spec: &Spec) -> Vec<(String, String)> {
             bind.line
         ))
     };
-    let conflicts = wanted(spec).filter_map(|declared| Some((conflict(&declared)?, declared.path)));
+    let conflicts = declared_ports(spec).filter_map(|declared| Some((conflict(&declared)?, declared.path)));
     conflicts.map(|(message, path)| (path, message)).collect()
 }
 
 /// Returns the raw binds, each with the index of its frontend if it belongs to one.
-fn in_raw(spec: &Spec) -> Vec<(Option<usize>, RawBind<'_>)> {
+fn collect_raw_binds(spec: &Spec) -> Vec<(Option<usize>, RawBind<'_>)> {
     let frontends = spec.frontends.iter().enumerate();
     let lines = frontends.flat_map(|(index, frontend)| {
         let lines = frontend.raw.iter().flat_map(|line| raw_binds(line));
@@ -68,12 +68,12 @@ fn in_raw(spec: &Spec) -> Vec<(Option<usize>, RawBind<'_>)> {
     lines.chain(sections.map(|bind| (None, bind))).collect()
 }
 
-fn wanted(spec: &Spec) -> impl Iterator<Item = Wanted> {
+fn declared_ports(spec: &Spec) -> impl Iterator<Item = DeclaredPort> {
     let frontends = spec.frontends.iter().enumerate();
     let binds = frontends.flat_map(|(parent_index, frontend)| {
         let binds = frontend.binds.iter().enumerate();
         binds.filter_map(move |(index, bind)| {
-            Some(Wanted {
+            Some(DeclaredPort {
                 path: format!("frontends[{parent_index}].binds[{index}].port"),
                 frontend: Some(parent_index),
                 address: match bind.address {
@@ -89,7 +89,7 @@ fn wanted(spec: &Spec) -> impl Iterator<Item = Wanted> {
     let balancers = spec.load_balancers.iter().enumerate();
     let listeners = balancers.flat_map(|(parent_index, balancer)| {
         let listeners = balancer.listeners.iter().enumerate();
-        listeners.map(move |(index, listener)| Wanted {
+        listeners.map(move |(index, listener)| DeclaredPort {
             path: format!("load_balancers[{parent_index}].listeners[{index}].port"),
             frontend: None,
             address: None,
@@ -103,7 +103,7 @@ fn wanted(spec: &Spec) -> impl Iterator<Item = Wanted> {
 mod tests {
     use super::*;
     use crate::spec::proposal::propose;
-    use crate::spec::{Standing, load};
+    use crate::spec::{SpecPermission, load};
 
     const OLD: &str = "raw: |\n  frontend old\n    bind :80 name http\n    default_backend app\n";
 
@@ -112,7 +112,7 @@ mod tests {
     }
 
     fn paths(text: &str, newest: Option<&Spec>) -> Vec<String> {
-        let diagnostics = propose(text, Standing::MayApply, newest);
+        let diagnostics = propose(text, SpecPermission::Apply, newest);
         let diagnostics = diagnostics.map_or_else(|diagnostics| diagnostics.0, |_| Vec::new());
         let names_raw_bind =
             |message: &str| message.contains("old binds it") && message.contains("name http");

@@ -3,10 +3,10 @@
 use std::collections::BTreeMap;
 use std::net::IpAddr;
 
-use super::Check;
+use super::Validator;
 use crate::spec::MovingAddress;
 
-impl Check<'_> {
+impl Validator<'_> {
     pub(super) fn check_addresses(&mut self) {
         let (mut addresses, mut ids) = (BTreeMap::new(), BTreeMap::new());
         let mut elastic = BTreeMap::new();
@@ -33,7 +33,7 @@ impl Check<'_> {
             let Some((ip, id)) = address.virtual_router() else {
                 continue;
             };
-            if let Some(message) = fault_of(ip) {
+            if let Some(message) = vip_error(ip) {
                 self.error(format!("{path}.ip"), message);
             }
             if id == 0 {
@@ -51,10 +51,10 @@ impl Check<'_> {
                 self.error(format!("{path}.id"), message);
             }
         }
-        if addresses.len() > MovingAddress::MOST {
+        if addresses.len() > MovingAddress::MAX_VIPS {
             let message = format!(
                 "too many VIPs: use at most {}",
-                MovingAddress::MOST
+                MovingAddress::MAX_VIPS
             );
             self.error("addresses", message);
         }
@@ -73,7 +73,7 @@ impl Check<'_> {
 }
 
 /// Returns a message if `ip` cannot be used as a VIP.
-fn fault_of(ip: IpAddr) -> Option<&'static str> {
+fn vip_error(ip: IpAddr) -> Option<&'static str> {
     let is_link_local = match ip {
         IpAddr::V4(ip) => ip.is_link_local(),
         IpAddr::V6(ip) => ip.is_unicast_link_local(),

@@ -3,14 +3,14 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 
-use super::{Check, is_in_dns};
-use crate::secrets::{AcmeAccount, CertificateName, IssuerKey};
+use super::{Validator, is_dns_name};
+use crate::secrets::{AcmeAccount, CertificateName, IntermediateCaKey};
 use crate::spec::{AcmeDirectory, CertificateOrder, Challenge, KnownIssuer, OtherIssuer};
 
 /// The maximum number of names that Let's Encrypt allows in one certificate.
 const MAX_NAMES: usize = 100;
 
-impl Check<'_> {
+impl Validator<'_> {
     pub(super) fn check_certificates(&mut self) {
         let mut indexes = BTreeMap::new();
         let records = self.spec.dns.records.iter();
@@ -92,7 +92,7 @@ impl Check<'_> {
         if order.names.is_empty() && order.name.is_none() {
             return;
         }
-        let is_reserved = [IssuerKey::NAME, AcmeAccount::NAME].contains(&name);
+        let is_reserved = [IntermediateCaKey::NAME, AcmeAccount::NAME].contains(&name);
         match CertificateName::new(name) {
             Ok(_) if !is_reserved => {}
             Ok(_) => self.error(
@@ -129,7 +129,7 @@ impl Check<'_> {
             return;
         }
         let base_name = name.strip_prefix("*.").unwrap_or(name);
-        if !is_in_dns(base_name) || base_name.contains('_') || base_name.ends_with('.') {
+        if !is_dns_name(base_name) || base_name.contains('_') || base_name.ends_with('.') {
             let message = format!(
                 "{name:?} is not valid in a certificate: use a name such as www.example.com or \
                  *.example.com, and Punycode (xn--…) for non-ASCII letters"

@@ -1,6 +1,6 @@
 use crate::spec::{Challenge, load};
 
-fn told(certificates: &str) -> String {
+fn error_text(certificates: &str) -> String {
     let text = format!("version: 1\nfiles: {{ca.pem: x}}\ncertificates:\n{certificates}");
     load(&text).map_or_else(|diagnostics| diagnostics.to_string(), |_| String::new())
 }
@@ -34,7 +34,7 @@ haproxy_cfg: ''
 #[test]
 fn custom_acme_ca_is_accepted() {
     let custom = "{name: own, directory: 'https://[::1]:14000/dir', ca: ca.pem, contact: 'mailto:a@example.com'}";
-    assert_eq!(told(&format!("- {{names: [a], issuers: [{custom}]}}")), "");
+    assert_eq!(error_text(&format!("- {{names: [a], issuers: [{custom}]}}")), "");
 }
 
 #[test]
@@ -79,10 +79,10 @@ fn each_error_includes_remedy() {
             "unknown file \"b.pem\"",
         ),
     ] {
-        let error = told(&format!("- {order}"));
+        let error = error_text(&format!("- {order}"));
         assert!(error.contains(expected), "{order}: {error}");
     }
-    let duplicate = told("- {names: [a.example]}\n- {names: [a.example, b.example]}");
+    let duplicate = error_text("- {names: [a.example]}\n- {names: [a.example, b.example]}");
     assert!(
         duplicate.contains("already the name of certificates[0]"),
         "{duplicate}"

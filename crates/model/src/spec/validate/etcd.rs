@@ -1,9 +1,9 @@
 //! Validation of the etcd cluster, sources and services.
 
-use super::Check;
+use super::Validator;
 use crate::spec::{EtcdSource, Mode, ServicesSource, Source};
 
-impl Check<'_> {
+impl Validator<'_> {
     pub(super) fn check_etcd(&mut self) {
         let discovery = &self.spec.discovery;
         if let Some(etcd) = &discovery.etcd {

@@ -1,7 +1,7 @@
 use crate::spec::load;
 
 /// Returns the error paths for a spec with the given `discovery` section and backend `sources`.
-fn faults(discovery: &str, sources: &str) -> Vec<String> {
+fn error_paths(discovery: &str, sources: &str) -> Vec<String> {
     let text = format!(
         "version: 1\n\
          discovery: {discovery}\n\
@@ -24,7 +24,7 @@ fn valid_etcd_settings_are_accepted() {
     let discovery = format!("{{{ETCD}, services: {{prefix: /haproxy-prod, frontend: web}}}}");
     let none: [&str; 0] = [];
     assert_eq!(
-        faults(&discovery, "[{etcd: {prefix: /apps/web, port: 80}}]"),
+        error_paths(&discovery, "[{etcd: {prefix: /apps/web, port: 80}}]"),
         none
     );
 }
@@ -68,7 +68,7 @@ fn each_error_is_reported_at_its_path() {
             "discovery.services",
         ),
     ] {
-        assert_eq!(faults(discovery, sources), [path]);
+        assert_eq!(error_paths(discovery, sources), [path]);
     }
     for (settings, sources, path) in [
         (
@@ -108,6 +108,6 @@ fn each_error_is_reported_at_its_path() {
             "backends[0].sources[0].etcd.weight",
         ),
     ] {
-        assert_eq!(faults(&format!("{{{ETCD}, {settings}}}"), sources), [path]);
+        assert_eq!(error_paths(&format!("{{{ETCD}, {settings}}}"), sources), [path]);
     }
 }

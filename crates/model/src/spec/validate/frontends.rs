@@ -1,12 +1,12 @@
 //! Validation of frontends, and their binds, redirects and routes.
 
-use super::{Check, nearest};
+use super::{Validator, closest_match};
 use crate::spec::{Bind, BindTls, ClientVerify, Frontend, Mode, Redirect, Route, Www};
 
 /// Only the first errors of a spec come with a suggestion.
 const MAX_SUGGESTIONS: usize = 20;
 
-impl Check<'_> {
+impl Validator<'_> {
     pub(super) fn check_frontend(&mut self, path: &str, frontend: &Frontend) {
         self.check_name(&format!("{path}.name"), &frontend.name);
         if frontend.binds.is_empty() {
@@ -42,7 +42,7 @@ impl Check<'_> {
         } else if frontend.routes.is_empty()
             && frontend.redirects.is_empty()
             && frontend.raw.is_empty()
-            && !self.gets_services(frontend)
+            && !self.has_service_routes(frontend)
         {
             let message = "the frontend has no destination: set `default_backend`, `routes` or `redirects`";
             let services = match self.spec.discovery.services {
@@ -55,7 +55,7 @@ impl Check<'_> {
     }
 
     /// Returns whether the routes of discovered services are added to `frontend`.
-    fn gets_services(&self, frontend: &Frontend) -> bool {
+    fn has_service_routes(&self, frontend: &Frontend) -> bool {
         let services = self.spec.discovery.services.as_ref();
         services.is_some_and(|services| {
             let targets = [&services.frontend, &services.tls_frontend];
@@ -168,7 +168,7 @@ impl Check<'_> {
 
     fn check_route(&mut self, path: &str, frontend: &Frontend, route: &Route) {
         self.check_host_and_path(path, route.host.as_deref(), route.path_prefix.as_deref());
-        if route.is_always() {
+        if route.is_unconditional() {
             let message = match frontend.mode {
                 Mode::Http => {
                     "the route has no conditions: set `host` or `path_prefix`, or use `default_backend`"
@@ -224,8 +224,8 @@ impl Check<'_> {
     fn check_backend_reference(&mut self, path: &str, mode: Mode, name: &str) {
         let Some(backend_mode) = self.backends.get(name).copied() else {
             // Each suggestion takes a pass over all backends.
-            let candidates = (self.findings.len() < MAX_SUGGESTIONS).then(|| self.backends.keys());
-            let hint = nearest(name, candidates.into_iter().flatten().copied()).map_or_else(
+            let candidates = (self.diagnostics.len() < MAX_SUGGESTIONS).then(|| self.backends.keys());
+            let hint = closest_match(name, candidates.into_iter().flatten().copied()).map_or_else(
                 || "define it under `backends`".to_owned(),
                 |suggestion| format!("did you mean {suggestion:?}?"),
             );

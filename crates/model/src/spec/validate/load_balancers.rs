@@ -2,28 +2,28 @@
 
 use std::collections::BTreeSet;
 
-use super::Check;
+use super::Validator;
 use crate::spec::load_balancer::{
-    AccessLog, Instance, InstanceCheck, Listener, Policy, certificate_name, is_cookie,
+    AccessLog, Instance, InstanceCheck, Listener, Policy, certificate_name, is_valid_cookie_name,
 };
-use crate::spec::{Finding, LoadBalancer, Spec};
+use crate::spec::{Diagnostic, LoadBalancer, Spec};
 
 /// The maximum size of a text that is only stored and returned to API clients.
-const MAX_KEPT: usize = 1024;
+const MAX_METADATA_BYTES: usize = 1024;
 
 /// Validates `balancer` independently of any spec. The paths in the result are relative to it.
-pub fn faults_of_load_balancer(balancer: &LoadBalancer) -> Vec<Finding> {
+pub fn validate_load_balancer(balancer: &LoadBalancer) -> Vec<Diagnostic> {
     let empty = Spec::default();
-    let mut validator = Check::new(&empty);
+    let mut validator = Validator::new(&empty);
     validator.check_load_balancer("", balancer);
-    let diagnostics = validator.findings.into_iter().map(|diagnostic| Finding {
+    let diagnostics = validator.diagnostics.into_iter().map(|diagnostic| Diagnostic {
         path: diagnostic.path.trim_start_matches('.').to_owned(),
         ..diagnostic
     });
     diagnostics.collect()
 }
 
-impl Check<'_> {
+impl Validator<'_> {
     pub(super) fn check_load_balancers(&mut self) {
         let mut names = BTreeSet::new();
         for (index, balancer) in self.spec.load_balancers.iter().enumerate() {
@@ -55,7 +55,7 @@ impl Check<'_> {
             self.check_listener(&format!("{path}.listeners[{index}]"), &policies, listener);
         }
         for (index, instance) in balancer.instances.iter().enumerate() {
-            if Instance::read(instance).is_none() {
+            if Instance::parse(instance).is_none() {
                 let message = format!(
                     "{instance:?} is not a valid instance: use an instance ID such as \
                      i-0123456789abcdef0, an IP address, a hostname or a server name"
@@ -162,7 +162,7 @@ impl Check<'_> {
             self.check_metadata(&format!("{path}.attributes"), &attribute.name);
         }
         let name = policy.attribute("CookieName").unwrap_or_default();
-        if policy.policy_type == Policy::APP_COOKIE && !is_cookie(name) {
+        if policy.policy_type == Policy::APP_COOKIE && !is_valid_cookie_name(name) {
             let message = format!(
                 "{name:?} is not a supported cookie name: use letters, digits, '-', '_' and '.'"
             );
@@ -202,9 +202,9 @@ impl Check<'_> {
 
     /// Checks a text that is returned to API clients verbatim.
     fn check_metadata(&mut self, path: &str, text: &str) {
-        if text.len() > MAX_KEPT || text.chars().any(char::is_control) {
+        if text.len() > MAX_METADATA_BYTES || text.chars().any(char::is_control) {
             let message = format!(
-                "the value must be at most {MAX_KEPT} bytes long, without control characters"
+                "the value must be at most {MAX_METADATA_BYTES} bytes long, without control characters"
             );
             self.error(path, message);
         }

@@ -3,30 +3,30 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use super::{Check, is_in_dns};
+use super::{Validator, is_dns_name};
 use crate::spec::{
     DnsAlias, DnsAliasType, DnsHealthCheck, DnsProvider, NodeAddress, PublishedName, Routing,
 };
 
 /// The maximum length of a name: the limit in RFC 1035, section 2.3.4, minus what the ownership record adds
 /// (`_hafleet.`, and `wildcard` for `*`).
-const MAX_NAME: usize = 253 - 16;
+const MAX_NAME_LEN: usize = 253 - 16;
 
 /// The maximum TTL, one week. RFC 2181, section 8, allows more, but many resolvers cap TTLs at this value.
 const MAX_TTL_SECS: u64 = 604_800;
 
 /// The maximum length of a health check path (Amazon Route 53 API Reference, `HealthCheckConfig`, `ResourcePath`).
-const MAX_PATH: usize = 255;
+const MAX_PATH_LEN: usize = 255;
 
 /// The valid lease TTLs. With a shorter one, a single slow request would lose the lease. With a longer one, a fleet
 /// without a quorum would wait too long.
-const LEASE_TTL: std::ops::RangeInclusive<Duration> =
+const LEASE_TTL_RANGE: std::ops::RangeInclusive<Duration> =
     Duration::from_secs(20)..=Duration::from_secs(600);
 
-impl Check<'_> {
+impl Validator<'_> {
     pub(super) fn check_dns_section(&mut self) {
         let dns = &self.spec.dns;
-        if !LEASE_TTL.contains(&dns.lease_ttl.duration()) {
+        if !LEASE_TTL_RANGE.contains(&dns.lease_ttl.duration()) {
             let message = format!("{} is out of range: use 20s to 10m", dns.lease_ttl);
             self.error("dns.lease_ttl", message);
         }
@@ -47,7 +47,7 @@ impl Check<'_> {
                 .into_iter()
                 .chain(names)
             {
-                let key = (zone_key(record), normal(name));
+                let key = (zone_key(record), normalize(name));
                 if let Some(first) = paths.get(&key) {
                     let message = format!("{name:?} is already published in this zone by {first}: remove one of them");
                     self.error(path, message);
@@ -107,7 +107,7 @@ impl Check<'_> {
     }
 
     fn check_zone(&mut self, path: &str, record: &PublishedName) {
-        if zone_name(record).is_some_and(|zone| !is_name(zone) || zone.starts_with('*')) {
+        if zone_name(record).is_some_and(|zone| !is_publishable_name(zone) || zone.starts_with('*')) {
             let message = format!(
                 "{:?} is not a valid zone: use a zone name, or a Route 53 zone ID such as Z0123456789ABC",
                 record.zone
@@ -118,7 +118,7 @@ impl Check<'_> {
             if server.server.port() == 0 {
                 self.error(path, "0 is not a valid port: name servers usually listen on 53");
             }
-            if let Some(key) = server.key.as_ref().filter(|key| !is_name(key)) {
+            if let Some(key) = server.key.as_ref().filter(|key| !is_publishable_name(key)) {
                 let message = format!("{key:?} is not a valid TSIG key name: use DNS name syntax");
                 self.error(path.replace("zone", "provider.rfc2136.key"), message);
             }
@@ -127,9 +127,9 @@ impl Check<'_> {
 
     fn check_name_in_zone(&mut self, path: &str, record: &PublishedName, name: &str) {
         let first = name.split('.').next().unwrap_or_default();
-        if !is_name(name) {
+        if !is_publishable_name(name) {
             let message = format!(
-                "{name:?} is not a valid DNS name: use up to {MAX_NAME} characters in dot-separated \
+                "{name:?} is not a valid DNS name: use up to {MAX_NAME_LEN} characters in dot-separated \
                  labels of A-Z, a-z, 0-9, '-' and '_'; the first label may be *"
             );
             self.error(path, message);
@@ -139,7 +139,7 @@ impl Check<'_> {
             );
             self.error(path, message);
         } else if let Some(zone) =
-            zone_name(record).filter(|zone| is_name(zone) && !is_inside(name, zone))
+            zone_name(record).filter(|zone| is_publishable_name(zone) && !is_in_zone(name, zone))
         {
             let message = format!("{name:?} is not in the zone {zone:?}: correct the name or `zone`");
             self.error(path, message);
@@ -185,10 +185,10 @@ impl Check<'_> {
         self.check_port(&format!("{path}.port"), check.port);
         if let Some(request_path) = &check.path {
             let path = format!("{path}.path");
-            if !request_path.starts_with('/') || request_path.len() > MAX_PATH {
+            if !request_path.starts_with('/') || request_path.len() > MAX_PATH_LEN {
                 self.error(
                     path,
-                    format!("the path must start with / and have at most {MAX_PATH} characters"),
+                    format!("the path must start with / and have at most {MAX_PATH_LEN} characters"),
                 );
             } else {
                 self.check_word(&path, request_path);
@@ -217,7 +217,7 @@ impl Check<'_> {
                 );
             }
             DnsAliasType::Cname
-                if zone_name(record).is_some_and(|zone| normal(zone) == normal(&alias.name)) =>
+                if zone_name(record).is_some_and(|zone| normalize(zone) == normalize(&alias.name)) =>
             {
                 self.error(
                     format!("{path}.type"),
@@ -244,21 +244,21 @@ fn zone_key(record: &PublishedName) -> (Option<std::net::SocketAddr>, String) {
     let id = record.provider.zone_id(&record.zone);
     (
         server,
-        id.map_or_else(|| normal(&record.zone), str::to_owned),
+        id.map_or_else(|| normalize(&record.zone), str::to_owned),
     )
 }
 
-fn is_name(name: &str) -> bool {
+fn is_publishable_name(name: &str) -> bool {
     let name = name.strip_suffix('.').unwrap_or(name);
-    name.len() <= MAX_NAME && is_in_dns(name.strip_prefix("*.").unwrap_or(name))
+    name.len() <= MAX_NAME_LEN && is_dns_name(name.strip_prefix("*.").unwrap_or(name))
 }
 
-fn is_inside(name: &str, zone: &str) -> bool {
-    let (name, zone) = (normal(name), normal(zone));
+fn is_in_zone(name: &str, zone: &str) -> bool {
+    let (name, zone) = (normalize(name), normalize(zone));
     name == zone || name.ends_with(&format!(".{zone}"))
 }
 
-fn normal(name: &str) -> String {
+fn normalize(name: &str) -> String {
     name.trim_end_matches('.').to_ascii_lowercase()
 }
 

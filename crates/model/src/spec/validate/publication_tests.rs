@@ -1,6 +1,6 @@
 use crate::spec::load;
 
-fn faults(dns: &str) -> Vec<String> {
+fn errors(dns: &str) -> Vec<String> {
     let text = format!("version: 1\ndns: {{{dns}}}\n");
     let diagnostics = load(&text).err().map(|diagnostics| diagnostics.0);
     let messages = diagnostics
@@ -11,7 +11,7 @@ fn faults(dns: &str) -> Vec<String> {
 }
 
 /// Returns the errors for one record with `fields`. The zone and name have defaults unless `fields` starts with them.
-fn of_record(fields: &str) -> Vec<String> {
+fn record_errors(fields: &str) -> Vec<String> {
     let zone = match fields.starts_with("zone: ") {
         true => "",
         false => "zone: example.com, ",
@@ -20,7 +20,7 @@ fn of_record(fields: &str) -> Vec<String> {
         true => "",
         false => "name: www.example.com, ",
     };
-    faults(&format!("records: [{{{zone}{name}{fields}}}]"))
+    errors(&format!("records: [{{{zone}{name}{fields}}}]"))
 }
 
 #[test]
@@ -34,7 +34,7 @@ fn valid_records_are_accepted() {
         "aliases: [{name: shop.example.com}, {name: example.com, type: alias}]",
         "provider: {rfc2136: {server: '192.0.2.1:53', key: fleet}}",
     ] {
-        assert_eq!(of_record(fields), [""; 0], "{fields}");
+        assert_eq!(record_errors(fields), [""; 0], "{fields}");
     }
 }
 
@@ -116,7 +116,7 @@ fn each_rule_is_reported_at_its_path() {
             "aliases[0].type only Route 53",
         ),
     ] {
-        let messages = of_record(fields);
+        let messages = record_errors(fields);
         let expected = format!("dns.records[0].{expected}");
         assert!(
             messages.len() == 1 && messages[0].starts_with(&expected),
@@ -147,7 +147,7 @@ fn vips_cannot_be_combined_with_other_options() {
 fn name_must_be_unique_per_zone() {
     let error_count = |zones: [&str; 2]| {
         let record = |zone: &str| format!("{{zone: {zone}, name: www.example.com}}");
-        faults(&format!("records: [{}]", zones.map(record).join(", "))).len()
+        errors(&format!("records: [{}]", zones.map(record).join(", "))).len()
     };
     assert_eq!(error_count(["Z1", "Z2"]), 0);
     assert_eq!(error_count(["Z1", "/hostedzone/Z1"]), 1);
@@ -161,9 +161,9 @@ fn lease_ttl_and_request_rate_are_range_checked() {
         ("lease_ttl: 11m", "dns.lease_ttl"),
         ("requests_per_second: 0", "dns.requests_per_second"),
     ] {
-        assert!(faults(dns)[0].starts_with(path), "{dns}");
+        assert!(errors(dns)[0].starts_with(path), "{dns}");
     }
-    assert_eq!(faults("lease_ttl: 20s"), [""; 0]);
+    assert_eq!(errors("lease_ttl: 20s"), [""; 0]);
 }
 
 #[test]

@@ -2,16 +2,16 @@
 
 use std::collections::BTreeMap;
 
-use super::Check;
+use super::Validator;
 use crate::spec::{
     Access, Cors, Frontend, Headers, LogFormat, Mode, RateKey, RateLimit, RateScope, RequestLog,
     Route,
 };
 
 /// The maximum length of a list that is rendered on one line, because HAProxy allows only 64 words per line.
-const FEW: usize = 40;
+const MAX_INLINE_VALUES: usize = 40;
 
-impl Check<'_> {
+impl Validator<'_> {
     pub(super) fn check_request_rules(&mut self, path: &str, frontend: &Frontend) {
         if frontend.mode == Mode::Tcp {
             self.check_no_http_fields(path, frontend);
@@ -22,15 +22,15 @@ impl Check<'_> {
         for (index, access) in frontend.access.iter().enumerate() {
             self.check_access(&format!("{path}.access[{index}]"), frontend.mode, access);
         }
-        let limits = frontend.rate_limits.iter().take(RateLimit::MOST);
+        let limits = frontend.rate_limits.iter().take(RateLimit::MAX_PER_FRONTEND);
         for (index, limit) in limits.enumerate() {
             self.check_rate_limit(&format!("{path}.rate_limits[{index}]"), limit);
         }
-        if frontend.rate_limits.len() > RateLimit::MOST {
+        if frontend.rate_limits.len() > RateLimit::MAX_PER_FRONTEND {
             let message = format!(
                 "{} rate limits exceed the limit of {} counters that HAProxy tracks per request: remove some",
                 frontend.rate_limits.len(),
-                RateLimit::MOST
+                RateLimit::MAX_PER_FRONTEND
             );
             self.error(format!("{path}.rate_limits"), message);
         }
@@ -256,7 +256,7 @@ impl Check<'_> {
                 let message = "`scope: fleet` can only count by client address: remove `by`, or use `scope: node`";
                 self.error(format!("{path}.scope"), message);
             }
-            if limit.per.duration() < RateLimit::SHORTEST_OF_FLEET {
+            if limit.per.duration() < RateLimit::MIN_FLEET_PERIOD {
                 let message = format!(
                     "{} is too short for `scope: fleet`, because load balancers exchange their \
                      counts once per second: use at least 10s",
@@ -362,17 +362,17 @@ impl Check<'_> {
     }
 
     fn check_words(&mut self, path: &str, words: &[String]) {
-        for (index, word) in words.iter().take(FEW).enumerate() {
+        for (index, word) in words.iter().take(MAX_INLINE_VALUES).enumerate() {
             self.check_word(&format!("{path}[{index}]"), word);
         }
         self.check_inline_count(path, words.len());
     }
 
     pub(super) fn check_inline_count(&mut self, path: &str, count: usize) {
-        if count > FEW {
+        if count > MAX_INLINE_VALUES {
             self.error(
                 path,
-                format!("the list has {count} entries: use at most {FEW}"),
+                format!("the list has {count} entries: use at most {MAX_INLINE_VALUES}"),
             );
         }
     }

@@ -1,7 +1,7 @@
 use crate::spec::load;
 
 /// Returns the path and message of each error in a frontend with the additional `fields`.
-fn faults(fields: &str) -> Vec<(String, String)> {
+fn errors(fields: &str) -> Vec<(String, String)> {
     let text = format!(
         "version: 1\nfrontends:\n- {{name: web, binds: [{{port: 80}}], default_backend: app, {fields}}}\nbackends:\n- name: app\n"
     );
@@ -32,7 +32,7 @@ fn common_settings_are_valid() {
         "redirects: [{path_prefix: /old, replace_prefix: /new}]",
         "routes: [{methods: [POST], headers: {X-Beta: }, query: {v: '2'}, networks: [10.0.0.0/8], share: 5, backend: app}]",
     ] {
-        assert_eq!(faults(fields), [], "{fields}");
+        assert_eq!(errors(fields), [], "{fields}");
     }
 }
 
@@ -147,7 +147,7 @@ fn each_error_has_path_and_remedy() {
             "`sni`",
         ),
     ] {
-        let diagnostics = faults(fields);
+        let diagnostics = errors(fields);
         let full_path = format!("frontends[0]{path}");
         let matching = diagnostics.iter().find(|(path, _)| *path == full_path);
         let (_, message) = matching.unwrap_or_else(|| panic!("{fields}: {diagnostics:?}"));

@@ -1,9 +1,9 @@
 //! Validation of the `rollout` section.
 
-use super::Check;
+use super::Validator;
 use crate::spec::{RolloutRules, Wave};
 
-impl Check<'_> {
+impl Validator<'_> {
     pub(super) fn check_rollout(&mut self) {
         let Some(rules) = &self.spec.rollout else {
             return;
@@ -28,7 +28,7 @@ impl Check<'_> {
             self.error("rollout.settle", message);
         }
         for (field, time) in [("settle", settle), ("patience", patience)] {
-            if time > RolloutRules::LONGEST {
+            if time > RolloutRules::MAX_WAVE_DURATION {
                 let message = "the duration is too long: use at most 24h";
                 self.error(format!("rollout.{field}"), message);
             }

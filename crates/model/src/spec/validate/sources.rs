@@ -3,13 +3,13 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-use super::{Check, is_in_dns};
+use super::{Validator, is_dns_name};
 use crate::spec::{DnsRecord, DnsSource, Ec2Source, Server, Source};
 
 /// The maximum number of values in an EC2 filter.
 const MAX_FILTER_VALUES: usize = 200;
 
-impl Check<'_> {
+impl Validator<'_> {
     pub(super) fn check_discovery(&mut self) {
         let discovery = &self.spec.discovery;
         let interval = discovery.poll_interval.duration();
@@ -99,7 +99,7 @@ impl Check<'_> {
     }
 
     fn check_dns_source(&mut self, path: &str, dns: &DnsSource) {
-        if !is_in_dns(&dns.name) {
+        if !is_dns_name(&dns.name) {
             let message = format!("{:?} is not a valid DNS name: use one such as app.example.com", dns.name);
             self.error(format!("{path}.name"), message);
         }

@@ -1,7 +1,7 @@
 use crate::spec::load;
 
 /// Returns the error paths for a spec with the given `discovery` section and backend `sources`.
-fn faults(discovery: &str, sources: &str) -> Vec<String> {
+fn error_paths(discovery: &str, sources: &str) -> Vec<String> {
     let text = format!(
         "version: 1\ndiscovery: {discovery}\nbackends:\n- {{name: app, sources: {sources}}}\n"
     );
@@ -19,7 +19,7 @@ fn valid_sources_are_accepted() {
         {dns: {name: app.internal., port: 80, resolvers: ['192.0.2.53', '[2001:db8::1]:5353']}},
         {dns: {name: _http._tcp.app, record: srv}},
         {docker: {}}, {file: {path: /etc/servers.json}}]";
-    assert_eq!(faults("{}", sources), NONE);
+    assert_eq!(error_paths("{}", sources), NONE);
 }
 
 #[test]
@@ -41,7 +41,7 @@ fn each_error_is_reported_at_its_path() {
         ("{docker: {weight: 300}}", "docker.weight"),
     ] {
         assert_eq!(
-            faults("{}", &format!("[{source}]")),
+            error_paths("{}", &format!("[{source}]")),
             [format!("{prefix}.{path}")],
             "{source}"
         );
@@ -55,7 +55,7 @@ fn discovery_settings_are_range_checked() {
         ("{max_shrink: 101}", "discovery.max_shrink"),
         ("{shrink_confirm: 0}", "discovery.shrink_confirm"),
     ] {
-        assert_eq!(faults(discovery, "[]"), [path]);
+        assert_eq!(error_paths(discovery, "[]"), [path]);
     }
 }
 
@@ -63,7 +63,7 @@ fn discovery_settings_are_range_checked() {
 fn duplicate_source_is_rejected() {
     let source = "{docker: {}}";
     assert_eq!(
-        faults("{}", &format!("[{source}, {source}]")),
+        error_paths("{}", &format!("[{source}, {source}]")),
         ["backends[0].sources[1]"]
     );
 }

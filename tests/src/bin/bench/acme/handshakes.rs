@@ -5,43 +5,43 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
-use hafleet_identity::WebTrust;
+use hafleet_identity::ExternalTrust;
 use hafleet_tests::wait_until;
 use rustls::pki_types::ServerName;
 use rustls::{ClientConfig, ClientConnection};
 
-use crate::figure::Figure;
-use crate::node::call::{Answer, Ask};
-use crate::node::site::Site;
+use crate::measurement::Measurement;
+use crate::node::protocol::{HelperResponse, HelperRequest};
+use crate::node::testbed::Testbed;
 
 const NAME: &str = "failed handshakes during certificate replacement";
 /// The port of the TLS bind that the helper configures.
 const PORT: u16 = 8443;
-const LIMIT: Duration = Duration::from_secs(10);
+const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Replaces a certificate `rounds` times.
-pub(crate) fn measure(rounds: u32) -> Vec<Figure> {
-    let result = failed(rounds);
-    vec![result.unwrap_or_else(|reason| Figure::missing(NAME, "", &reason))]
+pub(crate) fn measure(rounds: u32) -> Vec<Measurement> {
+    let result = count_failures(rounds);
+    vec![result.unwrap_or_else(|reason| Measurement::missing(NAME, "", &reason))]
 }
 
-fn failed(rounds: u32) -> Result<Figure, String> {
-    let testbed = Site::new();
-    let mut helper = testbed.helper()?;
-    let target = Site::targets()
+fn count_failures(rounds: u32) -> Result<Measurement, String> {
+    let testbed = Testbed::new();
+    let mut helper = testbed.start_helper()?;
+    let target = Testbed::targets()
         .first()
         .ok_or("the testbed has no address")?
         .ip();
     let target = SocketAddr::from((target, PORT));
-    let config = WebTrust::anybody().map_err(|error| error.to_string())?;
+    let config = ExternalTrust::insecure().map_err(|error| error.to_string())?;
     let config = Arc::new(config.config());
     let stop = Arc::new(AtomicBool::new(false));
     let client_thread = {
         let stop = Arc::clone(&stop);
         testbed.clients
-            .thread(move || shake(target, &config, &stop))
+            .spawn_thread(move || run_handshakes(target, &config, &stop))
     };
-    let response = helper.ask(&Ask::Certificates {
+    let response = helper.call(&HelperRequest::Certificates {
         certificates: 1,
         rounds,
     });
@@ -50,19 +50,19 @@ fn failed(rounds: u32) -> Result<Figure, String> {
         .join()
         .map_err(|_| "the client thread panicked".to_owned())?;
     match response {
-        Answer::Replaced { times } if succeeded > 0 => {
+        HelperResponse::Replaced { times } if succeeded > 0 => {
             let note = format!("of {} during {} replacements", succeeded + failures, times.len());
-            Ok(Figure::exactly(NAME, f64::from(failures), "", 0.0).beside(note))
+            Ok(Measurement::exactly(NAME, f64::from(failures), "", 0.0).with_note(note))
         }
-        Answer::Failed { message } => Err(message),
+        HelperResponse::Failed { message } => Err(message),
         other => Err(format!("{succeeded} handshakes, {other:?}")),
     }
 }
 
 /// Waits for the first successful handshake, then performs sequential handshakes until `stop` is set. Returns the
 /// numbers of successes and failures.
-fn shake(target: SocketAddr, config: &Arc<ClientConfig>, stop: &AtomicBool) -> (u32, u32) {
-    wait_until("HAProxy listens", 3 * LIMIT, || {
+fn run_handshakes(target: SocketAddr, config: &Arc<ClientConfig>, stop: &AtomicBool) -> (u32, u32) {
+    wait_until("HAProxy listens", 3 * HANDSHAKE_TIMEOUT, || {
         stop.load(Ordering::Relaxed) || handshake(target, config).is_ok()
     });
     let (mut succeeded, mut failures) = (0, 0);
@@ -79,8 +79,8 @@ fn shake(target: SocketAddr, config: &Arc<ClientConfig>, stop: &AtomicBool) -> (
 }
 
 fn handshake(target: SocketAddr, config: &Arc<ClientConfig>) -> std::io::Result<()> {
-    let mut stream = TcpStream::connect_timeout(&target, LIMIT)?;
-    stream.set_read_timeout(Some(LIMIT))?;
+    let mut stream = TcpStream::connect_timeout(&target, HANDSHAKE_TIMEOUT)?;
+    stream.set_read_timeout(Some(HANDSHAKE_TIMEOUT))?;
     let name = ServerName::try_from("www0.example.com").map_err(std::io::Error::other)?;
     let connection = ClientConnection::new(Arc::clone(config), name);
     let mut connection = connection.map_err(std::io::Error::other)?;

@@ -1,13 +1,13 @@
 //! ACME certificates: the time until a new certificate is served, and the effect of renewals on clients.
 
-mod arrival;
+mod issuance;
 mod handshakes;
 
-use crate::figure::Figure;
+use crate::measurement::Measurement;
 
 /// Runs the group. `scale` maps a full round count to the count for this run.
-pub(crate) fn measure(scale: impl Fn(u32) -> u32) -> Vec<Figure> {
-    let mut results = arrival::measure(scale(20));
+pub(crate) fn measure(scale: impl Fn(u32) -> u32) -> Vec<Measurement> {
+    let mut results = issuance::measure(scale(20));
     results.extend(handshakes::measure(scale(600)));
     results
 }

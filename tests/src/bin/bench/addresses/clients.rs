@@ -8,21 +8,21 @@ use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 
 use hafleet_tests::Namespace;
-use hafleet_tests::request::{ask, runtime};
+use hafleet_tests::request::{http_get, runtime};
 use tokio::task::JoinSet;
 
 use super::Target;
 
 /// A request that takes longer counts as lost.
-const LIMIT: Duration = Duration::from_secs(3);
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(3);
 
 #[derive(Debug, Clone, Copy, Default)]
-pub(super) struct Seen {
+pub(super) struct RequestCounts {
     pub(super) sent: u32,
     /// Lost requests that started after the new holder's announcement.
-    pub(super) late: u32,
+    pub(super) lost_after_move: u32,
     /// Lost requests that started before the announcement.
-    pub(super) under_way: u32,
+    pub(super) lost_in_flight: u32,
 }
 
 /// A running load generator.
@@ -31,7 +31,7 @@ pub(super) struct Clients {
     /// Returns each request's start time and whether the request was lost.
     requests: JoinHandle<Vec<(Instant, bool)>>,
     /// Returns the time at which the VIP's MAC address last changed.
-    announced: JoinHandle<Option<Instant>>,
+    arp_watcher: JoinHandle<Option<Instant>>,
 }
 
 impl Clients {
@@ -39,14 +39,14 @@ impl Clients {
     pub(super) fn start(namespace: &Namespace, target: Target, rate: u32) -> Self {
         let stop = Arc::new(AtomicBool::new(false));
         let stopped = Arc::clone(&stop);
-        let requests = namespace.thread(move || runtime().block_on(asked(target, rate, &stopped)));
+        let requests = namespace.spawn_thread(move || runtime().block_on(send_requests(target, rate, &stopped)));
         let stopped = Arc::clone(&stop);
         let address = target.ip().to_string();
-        let arp_watcher = namespace.thread(move || {
+        let arp_watcher = namespace.spawn_thread(move || {
             runtime().block_on(async {
                 let (mut last_mac, mut announced_at) = (None, None);
                 while !stopped.load(Ordering::Relaxed) {
-                    let mac = machine_at(&address);
+                    let mac = mac_address(&address);
                     if mac.is_some() && last_mac.is_some() && mac != last_mac {
                         announced_at = Some(Instant::now());
                     }
@@ -59,21 +59,21 @@ impl Clients {
         Self {
             stop,
             requests,
-            announced: arp_watcher,
+            arp_watcher,
         }
     }
 
-    pub(super) fn stop(self) -> Seen {
+    pub(super) fn stop(self) -> RequestCounts {
         self.stop.store(true, Ordering::Relaxed);
-        let announced_at = self.announced.join().expect("the thread does not panic");
+        let announced_at = self.arp_watcher.join().expect("the thread does not panic");
         let requests = self.requests.join().expect("the thread does not panic");
-        let mut counts = Seen::default();
+        let mut counts = RequestCounts::default();
         for (started, is_lost) in requests {
             counts.sent += 1;
             if is_lost {
                 match announced_at.is_some_and(|announced_at| started > announced_at) {
-                    true => counts.late += 1,
-                    false => counts.under_way += 1,
+                    true => counts.lost_after_move += 1,
+                    false => counts.lost_in_flight += 1,
                 }
             }
         }
@@ -81,14 +81,14 @@ impl Clients {
     }
 }
 
-async fn asked(target: Target, rate: u32, stopped: &AtomicBool) -> Vec<(Instant, bool)> {
+async fn send_requests(target: Target, rate: u32, stopped: &AtomicBool) -> Vec<(Instant, bool)> {
     let (mut in_flight, mut finished) = (JoinSet::new(), Vec::new());
     let mut ticks = tokio::time::interval(Duration::from_secs(1) / rate);
     while !stopped.load(Ordering::Relaxed) {
         ticks.tick().await;
         in_flight.spawn(async move {
             let started = Instant::now();
-            (started, ask(target, "/", LIMIT).await.is_err())
+            (started, http_get(target, "/", REQUEST_TIMEOUT).await.is_err())
         });
         while let Some(Ok(request)) = in_flight.try_join_next() {
             finished.push(request);
@@ -101,7 +101,7 @@ async fn asked(target: Target, rate: u32, stopped: &AtomicBool) -> Vec<(Instant,
 }
 
 /// Returns the MAC address of `address` from the ARP table of this thread's network namespace.
-fn machine_at(address: &str) -> Option<String> {
+fn mac_address(address: &str) -> Option<String> {
     let table = fs::read_to_string("/proc/thread-self/net/arp").ok()?;
     let line = table
         .lines()

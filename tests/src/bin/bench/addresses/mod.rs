@@ -2,72 +2,72 @@
 
 mod clients;
 mod elastic;
-mod watch;
+mod holder_monitor;
 
 use std::net::{IpAddr, SocketAddr};
 use std::process::Child;
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
-use hafleet_tests::moving::FREE;
-use hafleet_tests::request::ask_from;
+use hafleet_tests::vip::FREE_ADDRESSES;
+use hafleet_tests::request::http_get_from;
 use hafleet_tests::spec::TRAFFIC_PORT;
-use hafleet_tests::starve::Busy;
-use hafleet_tests::{Fleet, wait_for, while_it_lasts};
+use hafleet_tests::cpu::CpuHog;
+use hafleet_tests::{Fleet, wait_for, repeat_for};
 
-use crate::figure::{Figure, percentile_ms, progress, told};
+use crate::measurement::{Measurement, percentile_ms, progress, log_results};
 use clients::Clients;
-use watch::Watch;
+use holder_monitor::HolderMonitor;
 
-const LIMIT: Duration = Duration::from_secs(60);
+const FAILOVER_TIMEOUT: Duration = Duration::from_secs(60);
 /// A live machine responds within this time. A lost machine never responds.
-const ANSWER: Duration = Duration::from_millis(100);
-const LOAD_SECS: u32 = 600;
+const PROBE_TIMEOUT: Duration = Duration::from_millis(100);
+const STRESS_SECS: u32 = 600;
 
 /// Runs the parts (`keepalived` and `elastic`) whose names contain `part`. `scale` maps a full round count to the count
 /// for this run.
-pub(crate) fn measure(scale: impl Fn(u32) -> u32, part: &str) -> Vec<Figure> {
+pub(crate) fn measure(scale: impl Fn(u32) -> u32, part: &str) -> Vec<Measurement> {
     let elastic = match "elastic".contains(part) {
-        true => told(elastic::measure(scale(20))),
+        true => log_results(elastic::measure(scale(20))),
         false => Vec::new(),
     };
     if !"keepalived".contains(part) {
         return elastic;
     }
-    let fixture = Arc::new(Stage::set());
-    let mut results = told(fixture.gone(scale(50), true));
-    results.extend(told(fixture.drained(scale(10))));
-    results.extend(told(fixture.twice(scale(50))));
-    results.extend(told(fixture.at_load(scale(LOAD_SECS))));
-    results.extend(told(fixture.gone(scale(50), false)));
+    let fixture = Arc::new(Fixture::start());
+    let mut results = log_results(fixture.machine_loss(scale(50), true));
+    results.extend(log_results(fixture.drain_losses(scale(10))));
+    results.extend(log_results(fixture.duplicate_holders(scale(50))));
+    results.extend(log_results(fixture.spurious_moves(scale(STRESS_SECS))));
+    results.extend(log_results(fixture.machine_loss(scale(50), false)));
     results.extend(elastic);
     results
 }
 
 /// A three-node fleet with two VIPs.
-struct Stage {
+struct Fixture {
     fleet: Fleet,
     /// The `hafleet agent vrrp` process of each node.
-    movers: Mutex<Vec<Child>>,
+    vrrp_processes: Mutex<Vec<Child>>,
 }
 
-impl Stage {
-    fn set() -> Self {
+impl Fixture {
+    fn start() -> Self {
         let fleet = Fleet::builder().start();
         let spec = fleet.spec("first").replace("address: node", "address: '*'");
         let spec = format!(
             "{spec}addresses: [{{ip: {}}}, {{ip: {}}}]\n",
-            FREE[0], FREE[1]
+            FREE_ADDRESSES[0], FREE_ADDRESSES[1]
         );
-        fleet.apply_everywhere(1, &spec);
+        fleet.apply_and_wait(1, &spec);
         let vrrp_processes = fleet
-            .numbers()
+            .node_numbers()
             .into_iter()
             .map(|number| fleet.start_vrrp(number));
         let vrrp_processes = vrrp_processes.collect();
         let fixture = Self {
             fleet,
-            movers: Mutex::new(vrrp_processes),
+            vrrp_processes: Mutex::new(vrrp_processes),
         };
         fixture.settle();
         fixture
@@ -75,8 +75,8 @@ impl Stage {
 
     /// Waits until exactly one node holds the first VIP, and returns that node.
     fn holder(&self) -> usize {
-        wait_for("exactly one node holds the VIP", LIMIT, || {
-            match self.fleet.at(ADDRESS).as_slice() {
+        wait_for("exactly one node holds the VIP", FAILOVER_TIMEOUT, || {
+            match self.fleet.holders_of(VIP).as_slice() {
                 [holder] => Ok(*holder),
                 other => Err(format!("the holders are {other:?}")),
             }
@@ -86,10 +86,10 @@ impl Stage {
     /// Waits until each VIP has had the same single holder for 3 s.
     fn settle(&self) {
         let mut last = (Vec::new(), Instant::now());
-        wait_for("the VIPs settle", LIMIT, || {
-            let holders_by_vip = FREE[..2]
+        wait_for("the VIPs settle", FAILOVER_TIMEOUT, || {
+            let holders_by_vip = FREE_ADDRESSES[..2]
                 .iter()
-                .map(|address| self.fleet.at((*address).into()));
+                .map(|address| self.fleet.holders_of((*address).into()));
             let holders_by_vip: Vec<_> = holders_by_vip.collect();
             if last.0 != holders_by_vip {
                 last = (holders_by_vip.clone(), Instant::now());
@@ -103,10 +103,10 @@ impl Stage {
 
     /// Measures the time from losing the holder's machine until the VIP responds on another node, with all agents
     /// either running or killed.
-    fn gone(&self, rounds: u32, with_agents: bool) -> Vec<Figure> {
+    fn machine_loss(&self, rounds: u32, with_agents: bool) -> Vec<Measurement> {
         if !with_agents {
             self.fleet
-                .numbers()
+                .node_numbers()
                 .into_iter()
                 .for_each(|number| self.fleet.kill_agent(number));
         }
@@ -119,8 +119,8 @@ impl Stage {
             let holder = self.holder();
             self.fleet.unplug(holder);
             let started = Instant::now();
-            wait_for("the VIP responds on another node", LIMIT, || {
-                ask_from(self.fleet.outside(), (ADDRESS, TRAFFIC_PORT).into(), ANSWER)
+            wait_for("the VIP responds on another node", FAILOVER_TIMEOUT, || {
+                http_get_from(self.fleet.outside(), (VIP, TRAFFIC_PORT).into(), PROBE_TIMEOUT)
                     .map_err(|fault| fault.to_string())
             });
             times.push(started.elapsed());
@@ -131,33 +131,33 @@ impl Stage {
         let slowest = percentile_ms(&times, 100) / 1e3;
         let median = percentile_ms(&times, 50) / 1e3;
         vec![
-            Figure::under(label, slowest, "s", 1.5)
-                .beside(format!("{rounds} rounds, median {median:.2} s")),
+            Measurement::below(label, slowest, "s", 1.5)
+                .with_note(format!("{rounds} rounds, median {median:.2} s")),
         ]
     }
 
     /// Counts the requests lost when the holder is drained at 1,000 requests per second.
-    fn drained(&self, rounds: u32) -> Vec<Figure> {
+    fn drain_losses(&self, rounds: u32) -> Vec<Measurement> {
         let (mut lost_after_move, mut lost_in_flight, mut sent) = (0, 0, 0);
         for round in 1..=rounds {
             let holder = self.holder();
             let id = self.fleet.node(holder).id();
             let clients =
-                Clients::start(self.fleet.outside(), (ADDRESS, TRAFFIC_PORT).into(), 1_000);
-            while_it_lasts(Instant::now(), Duration::from_secs(1), || ());
+                Clients::start(self.fleet.outside(), (VIP, TRAFFIC_PORT).into(), 1_000);
+            repeat_for(Instant::now(), Duration::from_secs(1), || ());
             self.fleet
                 .client()
                 .run(&["node", "drain", id])
                 .expect_code(0);
-            wait_for("the VIP moves", LIMIT, || match self.holder() {
+            wait_for("the VIP moves", FAILOVER_TIMEOUT, || match self.holder() {
                 same if same == holder => Err("the holder is unchanged"),
                 _ => Ok(()),
             });
-            while_it_lasts(Instant::now(), Duration::from_secs(1), || ());
+            repeat_for(Instant::now(), Duration::from_secs(1), || ());
             let counts = clients.stop();
             (lost_after_move, lost_in_flight, sent) = (
-                lost_after_move + counts.late,
-                lost_in_flight + counts.under_way,
+                lost_after_move + counts.lost_after_move,
+                lost_in_flight + counts.lost_in_flight,
                 sent + counts.sent,
             );
             progress("drains under load", round, rounds, &format!("{counts:?}"));
@@ -169,9 +169,9 @@ impl Stage {
         }
         let name = "drain at 1,000 requests/s: lost requests that started after the new holder's announcement";
         vec![
-            Figure::exactly(name, f64::from(lost_after_move), "requests", 0.0)
-                .beside(format!("{rounds} drains, {sent} requests")),
-            Figure::plain(
+            Measurement::exactly(name, f64::from(lost_after_move), "requests", 0.0)
+                .with_note(format!("{rounds} drains, {sent} requests")),
+            Measurement::without_limit(
                 "drain at 1,000 requests/s: lost in-flight requests",
                 f64::from(lost_in_flight),
                 "requests",
@@ -181,8 +181,8 @@ impl Stage {
 
     /// Measures how long two connected nodes hold the same VIP while the holder's keepalived is killed, restarted and
     /// partitioned.
-    fn twice(self: &Arc<Self>, rounds: u32) -> Vec<Figure> {
-        let monitor = Watch::begin(Arc::clone(self));
+    fn duplicate_holders(self: &Arc<Self>, rounds: u32) -> Vec<Measurement> {
+        let monitor = HolderMonitor::start(Arc::clone(self));
         for round in 1..=rounds {
             let holder = self.holder();
             for process in self.fleet.node(holder).namespace().processes() {
@@ -192,39 +192,39 @@ impl Stage {
             }
             self.settle();
             let holder = self.holder();
-            self.restart(holder);
+            self.restart_vrrp(holder);
             self.settle();
             let holder = self.holder();
-            monitor.cut(Some(holder));
+            monitor.set_partitioned(Some(holder));
             self.fleet.unplug(holder);
-            wait_for("another node takes over the VIP", LIMIT, || {
+            wait_for("another node takes over the VIP", FAILOVER_TIMEOUT, || {
                 let others = self
                     .fleet
-                    .at(ADDRESS)
+                    .holders_of(VIP)
                     .into_iter()
                     .filter(|node| *node != holder);
                 (others.count() > 0).then_some(()).ok_or("no other node holds it")
             });
             self.fleet.plug(holder);
-            monitor.cut(None);
+            monitor.set_partitioned(None);
             self.settle();
             progress(
                 "kills, restarts and partitions",
                 round,
                 rounds,
-                &format!("{:.2?}", monitor.longest()),
+                &format!("{:.2?}", monitor.longest_overlap()),
             );
         }
         let name = "VIP held by two connected nodes, max";
         vec![
-            Figure::under(name, monitor.end().longest.as_secs_f64(), "s", 1.0)
-                .beside(format!("{rounds} each of kills, restarts and partitions")),
+            Measurement::below(name, monitor.stop().longest_overlap.as_secs_f64(), "s", 1.0)
+                .with_note(format!("{rounds} each of kills, restarts and partitions")),
         ]
     }
 
     /// Gracefully stops and restarts `hafleet agent vrrp` on node `number`.
-    fn restart(&self, number: usize) {
-        let mut vrrp_processes = self.movers.lock().expect("the lock is not poisoned");
+    fn restart_vrrp(&self, number: usize) {
+        let mut vrrp_processes = self.vrrp_processes.lock().expect("the lock is not poisoned");
         let child = &mut vrrp_processes[number - 1];
         let process = hafleet_tests::process::Process::find(child.id());
         process
@@ -235,22 +235,22 @@ impl Stage {
     }
 
     /// Counts spurious VIP moves under client traffic with all cores busy.
-    fn at_load(self: &Arc<Self>, seconds: u32) -> Vec<Figure> {
-        let monitor = Watch::begin(Arc::clone(self));
-        let busy = Busy::all_processors();
-        let clients = Clients::start(self.fleet.outside(), (ADDRESS, TRAFFIC_PORT).into(), 500);
-        while_it_lasts(Instant::now(), Duration::from_secs(seconds.into()), || ());
+    fn spurious_moves(self: &Arc<Self>, seconds: u32) -> Vec<Measurement> {
+        let monitor = HolderMonitor::start(Arc::clone(self));
+        let busy = CpuHog::on_all_cpus();
+        let clients = Clients::start(self.fleet.outside(), (VIP, TRAFFIC_PORT).into(), 500);
+        repeat_for(Instant::now(), Duration::from_secs(seconds.into()), || ());
         drop(busy);
         let counts = clients.stop();
         let name = "spurious VIP moves with all cores busy";
         vec![
-            Figure::exactly(name, f64::from(monitor.end().moves), "moves", 0.0)
-                .beside(format!("{seconds} s, {} requests", counts.sent)),
+            Measurement::exactly(name, f64::from(monitor.stop().moves), "moves", 0.0)
+                .with_note(format!("{seconds} s, {} requests", counts.sent)),
         ]
     }
 }
 
-const ADDRESS: IpAddr = IpAddr::V4(FREE[0]);
+const VIP: IpAddr = IpAddr::V4(FREE_ADDRESSES[0]);
 
 /// The address to which clients send requests.
 pub(super) type Target = SocketAddr;

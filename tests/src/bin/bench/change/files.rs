@@ -6,35 +6,35 @@ use std::time::Instant;
 
 use hafleet_api::v1::{self, spec_edit::Action};
 use hafleet_tests::Fleet;
-use hafleet_tests::request::Kept;
+use hafleet_tests::request::KeepAliveConnection;
 
-use super::{Caller, LIMIT, newest, one_by_one, spec};
-use crate::figure::{Figure, percentile_ms, progress};
+use super::{ApiClient, CHANGE_TIMEOUT, newest_socket, add_server_latency, spec};
+use crate::measurement::{Measurement, percentile_ms, progress};
 
 /// The initial size of the map to which lines are added.
 const ENTRIES: usize = 100_000;
 /// The number of entries in a 5 MB map.
-const LARGE: usize = 200_000;
+const LARGE_MAP_ENTRIES: usize = 200_000;
 
 /// Runs the parts whose names contain `part`.
-pub(super) fn measure(scale: impl Fn(u32) -> u32, part: &str) -> Vec<Figure> {
+pub(super) fn measure(scale: impl Fn(u32) -> u32, part: &str) -> Vec<Measurement> {
     let mut results = Vec::new();
     let name = "a map of 100,000 lines, 3 nodes";
     if name.contains(part) {
         eprintln!("small changes: {name}");
-        results.push(one_line_more(name, scale(50)));
+        results.push(add_line_latency(name, scale(50)));
     }
     let name = "1000 servers and 5 MB of files, 1 nodes";
     if name.contains(part) {
         eprintln!("small changes: {name}");
         let fleet = Fleet::builder().nodes(1).start();
-        Caller::new(&fleet).apply_with(&fleet, with_map(&fleet, 1_000), map(LARGE));
-        results.push(one_by_one(&fleet, name, scale(100), 12.0));
+        ApiClient::new(&fleet).apply_with_map(&fleet, spec_with_map(&fleet, 1_000), build_map(LARGE_MAP_ENTRIES));
+        results.push(add_server_latency(&fleet, name, scale(100), 12.0));
     }
     results
 }
 
-fn map(entries: usize) -> String {
+fn build_map(entries: usize) -> String {
     let mut map = String::new();
     for entry in 0..entries {
         writeln!(map, "/path/number{entry} known").expect("writing to a String cannot fail");
@@ -43,16 +43,16 @@ fn map(entries: usize) -> String {
 }
 
 /// Returns a spec with `servers` servers that sets the `x-known` response header from a map.
-fn with_map(fleet: &Fleet, servers: usize) -> String {
+fn spec_with_map(fleet: &Fleet, servers: usize) -> String {
     let raw = "    raw: ['http-after-response set-header x-known %[capture.req.uri,map(known.map,none)]']\n";
     let text = spec(fleet, servers, 0);
     let text = text.replacen("    routes:\n", &format!("{raw}    routes:\n"), 1);
     format!("{text}files:\n  known.map: {{from: known.map}}\n")
 }
 
-impl Caller {
+impl ApiClient {
     /// Applies `spec` together with its map file, and waits until all nodes run it.
-    fn apply_with(&mut self, fleet: &Fleet, spec: String, map: String) {
+    fn apply_with_map(&mut self, fleet: &Fleet, spec: String, map: String) {
         let request = v1::ApplySpecRequest {
             spec,
             files: HashMap::from([("known.map".to_owned(), map)]),
@@ -67,7 +67,7 @@ impl Caller {
         fleet.wait_converged(&revision.revision);
     }
 
-    fn put(&mut self, map: String) {
+    fn put_map(&mut self, map: String) {
         let edit = v1::SpecEdit {
             action: Action::Put.into(),
             file: "known.map".to_owned(),
@@ -84,50 +84,50 @@ impl Caller {
 }
 
 /// Measures the time from submitting a map with one more line until requests to every node use that line.
-fn one_line_more(name: &str, rounds: u32) -> Figure {
+fn add_line_latency(name: &str, rounds: u32) -> Measurement {
     let fleet = Fleet::builder().start();
-    let mut api = Caller::new(&fleet);
-    let mut map = map(ENTRIES);
-    api.apply_with(&fleet, with_map(&fleet, 2), map.clone());
-    wait_seen(&fleet, "/path/number1", Instant::now());
+    let mut api = ApiClient::new(&fleet);
+    let mut map = build_map(ENTRIES);
+    api.apply_with_map(&fleet, spec_with_map(&fleet, 2), map.clone());
+    wait_for_entry(&fleet, "/path/number1", Instant::now());
     let runtime_sockets = || -> Vec<_> {
-        let numbers = fleet.numbers().into_iter();
+        let numbers = fleet.node_numbers().into_iter();
         let run_dirs = numbers.map(|number| fleet.node(number).settings().home.join("run"));
-        run_dirs.map(|run_dir| newest(&run_dir)).collect()
+        run_dirs.map(|run_dir| newest_socket(&run_dir)).collect()
     };
     let (before, mut times) = (runtime_sockets(), Vec::new());
     for round in 1..=rounds {
         let path = format!("/more/{round}");
         writeln!(map, "{path} known").expect("writing to a String cannot fail");
         let (content, started) = (map.clone(), Instant::now());
-        api.put(content);
-        wait_seen(&fleet, &path, started);
+        api.put_map(content);
+        wait_for_entry(&fleet, &path, started);
         times.push(started.elapsed());
         progress("add a line", round, rounds, "served");
     }
     let after = runtime_sockets();
     let reloads = before.iter().zip(&after).filter(|(a, b)| a != b).count();
     let label = format!("{name}: add a line, until requests to all nodes use it, p50");
-    let result = Figure::under(&label, percentile_ms(&times, 50), "ms", 100.0);
+    let result = Measurement::below(&label, percentile_ms(&times, 50), "ms", 100.0);
     let note = format!(
         "p99 {:.0} ms; {reloads} nodes reloaded",
         percentile_ms(&times, 99)
     );
-    Figure {
+    Measurement {
         ok: result.ok && reloads == 0,
-        ..result.beside(note)
+        ..result.with_note(note)
     }
 }
 
-fn wait_seen(fleet: &Fleet, path: &str, started: Instant) {
-    for number in fleet.numbers() {
+fn wait_for_entry(fleet: &Fleet, path: &str, started: Instant) {
+    for number in fleet.node_numbers() {
         let probe = || {
-            let mut connection = Kept::open(fleet.outside(), fleet.node(number).traffic()).ok()?;
-            let response = connection.ask(path).ok()?;
+            let mut connection = KeepAliveConnection::open(fleet.outside(), fleet.node(number).traffic_address()).ok()?;
+            let response = connection.get(path).ok()?;
             (response.header("x-known")? == "known").then_some(())
         };
         while probe().is_none() {
-            assert!(started.elapsed() < LIMIT, "timed out waiting for the map entry {path}");
+            assert!(started.elapsed() < CHANGE_TIMEOUT, "timed out waiting for the map entry {path}");
         }
     }
 }

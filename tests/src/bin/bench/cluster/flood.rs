@@ -6,21 +6,21 @@ use hafleet_tests::agent::PORT;
 use hafleet_tests::flood::Flood;
 use hafleet_tests::{Fleet, wait_until};
 
-use crate::figure::{Figure, percentile_ms, progress};
+use crate::measurement::{Measurement, percentile_ms, progress};
 
-const PER_SECOND: u32 = 10_000;
+const CONNECTIONS_PER_SECOND: u32 = 10_000;
 
 /// Applies `applies` specs during the flood, and reports the slowest.
-pub(crate) fn measure(applies: u32) -> Vec<Figure> {
-    let (fleet, _) = Fleet::serving();
+pub(crate) fn measure(applies: u32) -> Vec<Measurement> {
+    let (fleet, _) = Fleet::start_serving();
     let leader = fleet.leader();
-    let bystander = fleet.bystander(0);
+    let bystander = fleet.add_external_host(0);
     let target = (fleet.node(leader).address(), PORT).into();
-    let flood = Flood::start(&bystander, target, PER_SECOND);
+    let flood = Flood::start(&bystander, target, CONNECTIONS_PER_SECOND);
     wait_until("the flood starts", Duration::from_secs(30), || {
-        flood.made() > u64::from(PER_SECOND)
+        flood.connections() > u64::from(CONNECTIONS_PER_SECOND)
     });
-    let (started, before) = (Instant::now(), flood.made());
+    let (started, before) = (Instant::now(), flood.connections());
     let mut times = Vec::new();
     for apply in 1..=applies {
         let spec = fleet.spec(&format!("flood-{apply}"));
@@ -35,12 +35,12 @@ pub(crate) fn measure(applies: u32) -> Vec<Figure> {
         );
         fleet.wait_converged(&revision);
     }
-    let actual_rate = (flood.made() - before) as f64 / started.elapsed().as_secs_f64();
+    let actual_rate = (flood.connections() - before) as f64 / started.elapsed().as_secs_f64();
     let slowest = percentile_ms(&times, 100) / 1e3;
     vec![
-        Figure::plain("invalid connections to the peer port", actual_rate, "/s")
-            .beside(format!("target {PER_SECOND}, with 1 core for the flood")),
-        Figure::under("apply during a connection flood, max", slowest, "s", 2.0)
-            .beside(format!("{applies} applies")),
+        Measurement::without_limit("invalid connections to the peer port", actual_rate, "/s")
+            .with_note(format!("target {CONNECTIONS_PER_SECOND}, with 1 core for the flood")),
+        Measurement::below("apply during a connection flood, max", slowest, "s", 2.0)
+            .with_note(format!("{applies} applies")),
     ]
 }

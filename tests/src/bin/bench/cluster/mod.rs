@@ -1,33 +1,33 @@
 //! The cluster layer: replication latency, failure detection, and how their costs grow with fleet size.
 
 mod flood;
-mod memory;
-mod real;
+mod in_process;
+mod real_agents;
 
 use std::panic::{AssertUnwindSafe, catch_unwind};
 
-use crate::figure::{Figure, told};
-use memory::{Limits, Rounds};
+use crate::measurement::{Measurement, log_results};
+use in_process::{Limits, Rounds};
 
 /// Runs the parts whose names contain `part`. `scale` maps a full round count to the count for this run.
-pub(crate) fn measure(scale: impl Fn(u32) -> u32, part: &str) -> Vec<Figure> {
-    let run_if_selected = |name: &str, measure: &dyn Fn(&mut Vec<Figure>)| match name.contains(part) {
-        true => tried(name, measure),
+pub(crate) fn measure(scale: impl Fn(u32) -> u32, part: &str) -> Vec<Measurement> {
+    let run_if_selected = |name: &str, measure: &dyn Fn(&mut Vec<Measurement>)| match name.contains(part) {
+        true => run_part(name, measure),
         false => Vec::new(),
     };
     let scaled_rounds = |writes, failures, idle_s| Rounds {
         writes: scale(writes),
-        deaths: scale(failures),
-        rest_s: scale(idle_s).max(5),
+        failures: scale(failures),
+        idle_s: scale(idle_s).max(5),
     };
     let limits = |stored_s| Limits {
         stored_s,
         killed_s: 2.0,
-        gone_s: 8.0,
+        lost_s: 8.0,
     };
     let run_in_process = |size, rounds: Rounds, limits| {
         run_if_selected(&format!("{size} nodes in one process"), &|results| {
-            memory::measure(size, rounds, limits, results);
+            in_process::measure(size, rounds, limits, results);
         })
     };
     [
@@ -37,17 +37,17 @@ pub(crate) fn measure(scale: impl Fn(u32) -> u32, part: &str) -> Vec<Figure> {
         run_in_process(200, scaled_rounds(12, 4, 20), Some(limits(3.0))),
         run_in_process(500, scaled_rounds(2, 1, 20), None),
         run_if_selected("3 agents", &|results| {
-            real::measure(scale(15), scale(4), limits(0.3), results);
+            real_agents::measure(scale(15), scale(4), limits(0.3), results);
         }),
         run_if_selected("a flood of bad connections", &|results| {
-            results.extend(told(flood::measure(scale(12))));
+            results.extend(log_results(flood::measure(scale(12))));
         }),
     ]
     .concat()
 }
 
 /// Runs one part and returns its results. A panic becomes a failed result, so that the other parts still run.
-fn tried(label: &str, measure: impl FnOnce(&mut Vec<Figure>)) -> Vec<Figure> {
+fn run_part(label: &str, measure: impl FnOnce(&mut Vec<Measurement>)) -> Vec<Measurement> {
     eprintln!("{label}");
     let mut results = Vec::new();
     if let Err(panic) = catch_unwind(AssertUnwindSafe(|| measure(&mut results))) {
@@ -55,7 +55,7 @@ fn tried(label: &str, measure: impl FnOnce(&mut Vec<Figure>)) -> Vec<Figure> {
         let reason = reason.or_else(|| panic.downcast_ref::<&str>().copied());
         let reason = reason.unwrap_or("the benchmark panicked");
         let name = format!("{label}: remaining measurements");
-        results.extend(told(vec![Figure::missing(&name, "", reason)]));
+        results.extend(log_results(vec![Measurement::missing(&name, "", reason)]));
     }
     results
 }

@@ -3,24 +3,24 @@
 //! Real agents and HAProxies discover servers in a real etcd, a real Docker engine, and moto as a mock EC2. Latency is
 //! measured as a client sees it: until the new server responds on a new connection.
 
-mod arrival;
-mod calls;
-mod cloudy;
-mod containers;
-mod instances;
-mod keys;
-mod many;
+mod first_response;
+mod ec2_calls;
+mod mock_ec2;
+mod docker;
+mod ec2;
+mod etcd;
+mod ec2_scale;
 
-use crate::figure::Figure;
+use crate::measurement::Measurement;
 
 /// Runs the group. `scale` maps a full round count to the count for this run.
-pub(crate) fn measure(scale: impl Fn(u32) -> u32) -> Vec<Figure> {
+pub(crate) fn measure(scale: impl Fn(u32) -> u32) -> Vec<Measurement> {
     [
-        instances::measure(scale(50)),
-        keys::measure(scale(50)),
-        containers::measure(scale(20)),
-        many::measure(scale(30)),
-        calls::measure(scale(60)),
+        ec2::measure(scale(50)),
+        etcd::measure(scale(50)),
+        docker::measure(scale(20)),
+        ec2_scale::measure(scale(30)),
+        ec2_calls::measure(scale(60)),
     ]
     .concat()
 }

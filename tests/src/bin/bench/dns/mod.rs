@@ -4,20 +4,20 @@
 //! Real agents and HAProxies publish one name in moto, patched to apply batches as atomically and strictly as Route 53.
 //! A proxy in front of moto records when each batch is accepted.
 
-pub(crate) mod gone;
+pub(crate) mod node_loss;
 mod idle;
 mod plan;
-pub(crate) mod published;
+pub(crate) mod fixture;
 
-use crate::figure::Figure;
+use crate::measurement::Measurement;
 
 /// Runs the group. `scale` maps a full round count to the count for this run.
-pub(crate) fn measure(scale: impl Fn(u32) -> u32) -> Vec<Figure> {
+pub(crate) fn measure(scale: impl Fn(u32) -> u32) -> Vec<Measurement> {
     [
         plan::measure(scale(200)),
-        gone::haproxies(scale(12)),
-        gone::quorum(2, scale(3)),
-        gone::quorum(3, scale(3)),
+        node_loss::haproxy_loss(scale(12)),
+        node_loss::quorum_loss(2, scale(3)),
+        node_loss::quorum_loss(3, scale(3)),
         idle::measure(scale(120)),
     ]
     .concat()

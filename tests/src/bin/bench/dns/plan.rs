@@ -7,31 +7,31 @@ use std::time::Instant;
 use hafleet_dns::RecordSet;
 use hafleet_dns::fence::Ownership;
 use hafleet_dns::plan::{self, NameChanges};
-use hafleet_dns::service::{NodeEvidence, Probe, service};
-use hafleet_dns::wanted::{HealthChecks, wanted};
+use hafleet_dns::service::{NodeObservation, ProbeResult, select_nodes};
+use hafleet_dns::desired::{HealthCheckIds, desired_records};
 use hafleet_model::spec::{self, NodeAddress, PublishedName};
 use hafleet_model::{FleetName, NodeId, Term};
 
-use crate::figure::{Figure, percentile_ms};
+use crate::measurement::{Measurement, percentile_ms};
 
 const NODES: u8 = 50;
 const NAMES: usize = 20;
 /// The maximum number of changes per batch, and of characters in their values (Amazon Route 53 Developer Guide,
 /// "Quotas").
-const LIMITS: (usize, usize) = (1000, 32_000);
+const BATCH_LIMITS: (usize, usize) = (1000, 32_000);
 
 /// Plans the failure of one of 50 nodes `rounds` times. Each node has its own record set in each of 20 names.
-pub(super) fn measure(rounds: u32) -> Vec<Figure> {
+pub(super) fn measure(rounds: u32) -> Vec<Measurement> {
     let names = names();
-    let owner = own();
+    let owner = ownership();
     let zone: Vec<_> = names
         .iter()
-        .flat_map(|name| published(name, &owner))
+        .flat_map(|name| initial_records(name, &owner))
         .collect();
     let nodes = nodes(true);
     let run_round = || {
         let started = Instant::now();
-        let batches = planned(&names, &owner, &nodes, &zone);
+        let batches = plan_batches(&names, &owner, &nodes, &zone);
         let elapsed = started.elapsed();
         let changes: usize = batches
             .iter()
@@ -44,36 +44,36 @@ pub(super) fn measure(rounds: u32) -> Vec<Figure> {
     let durations: Vec<_> = (0..rounds).map(|_| run_round()).collect();
     let max = format!("{rounds} rounds, max {:.2} ms", percentile_ms(&durations, 100));
     let name = format!("plan for {NODES} nodes in {NAMES} names, p99");
-    vec![Figure::under(&name, percentile_ms(&durations, 99), "ms", 10.0).beside(max)]
+    vec![Measurement::below(&name, percentile_ms(&durations, 99), "ms", 10.0).with_note(max)]
 }
 
 /// Computes the fenced change batches from the state of the nodes and the zone.
-fn planned(
+fn plan_batches(
     names: &[PublishedName],
     owner: &Ownership,
-    nodes: &BTreeMap<NodeId, NodeEvidence>,
+    nodes: &BTreeMap<NodeId, NodeObservation>,
     zone: &[RecordSet],
 ) -> Vec<Vec<NameChanges>> {
     let highest =
-        plan::highest(|record| record.fleet == owner.fleet, zone).expect("the fleet owns names");
+        plan::highest_ownership(|record| record.fleet == owner.fleet, zone).expect("the fleet owns names");
     let before = nodes.keys().cloned().collect();
     let mut changes = Vec::new();
     for name in names {
-        let in_service = service(nodes, &before, name.min_published);
-        let checks = HealthChecks::default();
-        for (name, sets) in wanted(name, &owner.fleet, nodes, &in_service, &checks) {
-            let present = plan::present(&name, zone);
-            let difference = plan::difference(&name, &present, &sets, &owner.fleet);
+        let in_service = select_nodes(nodes, &before, name.min_published);
+        let checks = HealthCheckIds::default();
+        for (name, sets) in desired_records(name, &owner.fleet, nodes, &in_service, &checks) {
+            let present = plan::current_records(&name, zone);
+            let difference = plan::diff_records(&name, &present, &sets, &owner.fleet);
             let difference = difference.expect("the name has no foreign records");
             let next = highest.successor(owner.term, &owner.leader, 1);
-            changes.push(plan::fenced(&name, &present, difference, &next));
+            changes.push(plan::with_fence(&name, &present, difference, &next));
         }
     }
     assert_eq!(
-        plan::owned(|found| found.fleet == owner.fleet, zone).len(),
+        plan::owned_names(|found| found.fleet == owner.fleet, zone).len(),
         names.len()
     );
-    let (batches, rejected) = plan::batches(changes, LIMITS.0, LIMITS.1);
+    let (batches, rejected) = plan::pack_batches(changes, BATCH_LIMITS.0, BATCH_LIMITS.1);
     assert_eq!(rejected, []);
     batches
 }
@@ -88,43 +88,43 @@ fn names() -> Vec<PublishedName> {
     loaded.spec.dns.records
 }
 
-fn own() -> Ownership {
+fn ownership() -> Ownership {
     Ownership {
         fleet: FleetName::new("shop").expect("a valid fleet name"),
         term: Term(7),
         leader: id(1),
         sequence: 3,
         nonce: 0,
-        authority: None,
+        ca_fingerprint: None,
     }
 }
 
 /// Returns the record sets of `name` when all nodes are in service.
-fn published(name: &PublishedName, owner: &Ownership) -> Vec<RecordSet> {
+fn initial_records(name: &PublishedName, owner: &Ownership) -> Vec<RecordSet> {
     let nodes = nodes(false);
-    let in_service = service(&nodes, &nodes.keys().cloned().collect(), 1);
-    let sets = wanted(
+    let in_service = select_nodes(&nodes, &nodes.keys().cloned().collect(), 1);
+    let sets = desired_records(
         name,
         &owner.fleet,
         &nodes,
         &in_service,
-        &HealthChecks::default(),
+        &HealthCheckIds::default(),
     );
     let sets = sets.into_values().flatten();
     sets.chain([owner.record(&name.name)]).collect()
 }
 
-fn nodes(is_one_dead: bool) -> BTreeMap<NodeId, NodeEvidence> {
+fn nodes(is_one_dead: bool) -> BTreeMap<NodeId, NodeObservation> {
     let node = |number: u8| {
         let is_up = !is_one_dead || number < NODES;
-        let evidence = NodeEvidence {
+        let evidence = NodeObservation {
             addresses: [(NodeAddress::Private, [10, 0, 0, number].into())].into(),
             weight: 1,
             is_live: is_up,
             is_serving: is_up,
             has_spec: true,
             is_drained: false,
-            probe: (!is_up).then_some(Probe::Fails),
+            probe: (!is_up).then_some(ProbeResult::Failed),
         };
         (id(number), evidence)
     };

@@ -1,19 +1,19 @@
 //! How the time to replace a certificate depends on the number of certificates on the bind.
 
-use super::call::{Answer, Ask};
-use super::site::Site;
-use crate::figure::{Figure, percentile_ms};
+use super::protocol::{HelperResponse, HelperRequest};
+use super::testbed::Testbed;
+use crate::measurement::{Measurement, percentile_ms};
 
 const NAME: &str = "time to replace one of 1,000 certificates, relative to one of 10, p50";
 
 /// Replaces one of 1,000 certificates of a bind, and one of 10, `rounds` times each.
-pub(crate) fn measure(rounds: u32) -> Vec<Figure> {
-    let results = ratio(rounds);
-    results.unwrap_or_else(|reason| vec![Figure::missing(NAME, "times", &reason)])
+pub(crate) fn measure(rounds: u32) -> Vec<Measurement> {
+    let results = measure_ratio(rounds);
+    results.unwrap_or_else(|reason| vec![Measurement::missing(NAME, "times", &reason)])
 }
 
-fn ratio(rounds: u32) -> Result<Vec<Figure>, String> {
-    let [few, many] = [10, 1_000].map(|count| replaced(count, rounds));
+fn measure_ratio(rounds: u32) -> Result<Vec<Measurement>, String> {
+    let [few, many] = [10, 1_000].map(|count| time_replacements(count, rounds));
     let (few, many) = (few?, many?);
     let describe = |times: &[_]| {
         let [p50, p99] = [50, 99].map(|percent| percentile_ms(times, percent));
@@ -26,20 +26,20 @@ fn ratio(rounds: u32) -> Result<Vec<Figure>, String> {
         describe(&few)
     );
     Ok(vec![
-        Figure::under(NAME, ratio, "times", 1.2).beside(note),
+        Measurement::below(NAME, ratio, "times", 1.2).with_note(note),
     ])
 }
 
-fn replaced(certificates: u32, rounds: u32) -> Result<Vec<std::time::Duration>, String> {
+fn time_replacements(certificates: u32, rounds: u32) -> Result<Vec<std::time::Duration>, String> {
     eprintln!("a bind with {certificates} certificates");
-    let testbed = Site::new();
-    let mut helper = testbed.helper()?;
-    match helper.ask(&Ask::Certificates {
+    let testbed = Testbed::new();
+    let mut helper = testbed.start_helper()?;
+    match helper.call(&HelperRequest::Certificates {
         certificates,
         rounds,
     }) {
-        Answer::Replaced { times } => Ok(times),
-        Answer::Failed { message } => Err(message),
+        HelperResponse::Replaced { times } => Ok(times),
+        HelperResponse::Failed { message } => Err(message),
         other => Err(format!("{other:?}")),
     }
 }

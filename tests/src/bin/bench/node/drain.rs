@@ -4,47 +4,47 @@ use std::net::SocketAddr;
 use std::time::Duration;
 
 use hafleet_haproxy::RuntimeSocket;
-use hafleet_model::report::Change;
-use hafleet_tests::backend::Backend;
-use hafleet_tests::request::{Answer, Fault, ask};
+use hafleet_model::report::ApplyMethod;
+use hafleet_tests::backend::BackendServer;
+use hafleet_tests::request::{HttpResponse, RequestError, http_get};
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 use tokio::runtime::Runtime;
 use tokio::task::JoinSet;
 
-use super::call::Ask;
-use super::site::{Site, TRAFFIC_PORT};
-use crate::figure::Figure;
-use crate::reloads::count;
+use super::protocol::HelperRequest;
+use super::testbed::{Testbed, TRAFFIC_PORT};
+use crate::measurement::Measurement;
+use crate::reloads::to_f64;
 
 /// The number of requests in flight when the drain starts.
-const UNDER_WAY: u64 = 500;
+const IN_FLIGHT: u64 = 500;
 /// The number of requests sent after the drain, and again after the removal.
-const AFTER: u64 = 50;
+const LATER_REQUESTS: u64 = 50;
 /// The response time of the server that is drained.
-const WORK: Duration = Duration::from_secs(3);
-const LIMIT: Duration = Duration::from_secs(15);
+const SERVER_DELAY: Duration = Duration::from_secs(3);
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(15);
 
 const LEAVING: ([u8; 4], u16) = ([127, 0, 0, 1], 9002);
 const STAYING: ([u8; 4], u16) = ([127, 0, 0, 1], 9003);
 
-pub(crate) fn measure() -> Vec<Figure> {
-    let name = format!("requests lost while draining and removing a server with {UNDER_WAY} in flight");
-    match drained() {
+pub(crate) fn measure() -> Vec<Measurement> {
+    let name = format!("requests lost while draining and removing a server with {IN_FLIGHT} in flight");
+    match drain_and_remove() {
         Ok((lost, note)) => {
-            vec![Figure::exactly(&name, count(lost), "requests", 0.0).beside(note)]
+            vec![Measurement::exactly(&name, to_f64(lost), "requests", 0.0).with_note(note)]
         }
-        Err(reason) => vec![Figure::missing(&name, "requests", &reason)],
+        Err(reason) => vec![Measurement::missing(&name, "requests", &reason)],
     }
 }
 
 /// Returns the number of lost requests, and a breakdown by phase.
-fn drained() -> Result<(u64, String), String> {
-    eprintln!("draining a server with {UNDER_WAY} requests in flight");
-    allow_many_files();
-    let testbed = Site::new();
-    let _leaving = Backend::slow(&testbed.node, LEAVING.into(), "leaving", WORK);
-    let _staying = Backend::start(&testbed.node, STAYING.into(), "staying");
-    let mut helper = testbed.helper()?;
+fn drain_and_remove() -> Result<(u64, String), String> {
+    eprintln!("draining a server with {IN_FLIGHT} requests in flight");
+    raise_file_limit();
+    let testbed = Testbed::new();
+    let _leaving = BackendServer::start_with_delay(&testbed.node, LEAVING.into(), "leaving", SERVER_DELAY);
+    let _staying = BackendServer::start(&testbed.node, STAYING.into(), "staying");
+    let mut helper = testbed.start_helper()?;
     let initial_spec = spec(&[
         ("leaving", LEAVING.into(), 100),
         ("staying", STAYING.into(), 0),
@@ -54,26 +54,26 @@ fn drained() -> Result<(u64, String), String> {
         ("staying", STAYING.into(), 100),
     ]);
     let final_spec = spec(&[("staying", STAYING.into(), 100)]);
-    helper.apply(&Ask::Apply { spec: initial_spec })?;
+    helper.apply(&HelperRequest::Apply { spec: initial_spec })?;
 
-    let target = Site::targets()[0];
-    let in_flight = testbed.clients.thread(move || requests(target, UNDER_WAY));
+    let target = Testbed::targets()[0];
+    let in_flight = testbed.clients.spawn_thread(move || send_concurrently(target, IN_FLIGHT));
     let socket = RuntimeSocket::new(testbed.home().join("run/haproxy-1.sock"));
-    wait_under_way(&socket)?;
-    let drain = helper.apply(&Ask::Drain {
+    wait_until_in_flight(&socket)?;
+    let drain = helper.apply(&HelperRequest::Drain {
         spec: draining_spec,
         backend: "app".into(),
         server: "leaving".into(),
     })?;
-    let during_drain = testbed.clients.run(|| requests(target, AFTER));
-    let removed = helper.apply(&Ask::Apply { spec: final_spec })?;
-    let after_removal = testbed.clients.run(|| requests(target, AFTER));
+    let during_drain = testbed.clients.run(|| send_concurrently(target, LATER_REQUESTS));
+    let removed = helper.apply(&HelperRequest::Apply { spec: final_spec })?;
+    let after_removal = testbed.clients.run(|| send_concurrently(target, LATER_REQUESTS));
     let finished_early = in_flight.is_finished();
     let in_flight = in_flight.join().map_err(|_| "the clients panicked")?;
 
-    let lost = |responses: &[Result<Answer, Fault>], server: &str| {
+    let lost = |responses: &[Result<HttpResponse, RequestError>], server: &str| {
         let is_success =
-            |response: &&Result<Answer, Fault>| response.as_ref().is_ok_and(|response| response.body == server);
+            |response: &&Result<HttpResponse, RequestError>| response.as_ref().is_ok_and(|response| response.body == server);
         responses.len() - responses.iter().filter(is_success).count()
     };
     let losses = [
@@ -81,14 +81,14 @@ fn drained() -> Result<(u64, String), String> {
         lost(&during_drain, "staying"),
         lost(&after_removal, "staying"),
     ];
-    if finished_early || [drain.change, removed.change] != [Change::Runtime; 2] {
+    if finished_early || [drain.change, removed.change] != [ApplyMethod::Runtime; 2] {
         return Err(format!(
             "invalid run: drained by {:?} ({}), removed by {:?} ({}), in-flight requests finished early: {finished_early}",
             drain.change, drain.reason, removed.change, removed.reason
         ));
     }
     let note = format!(
-        "{} in flight, {} of {AFTER} during the drain, {} of {AFTER} after the removal; drain {:.0} \
+        "{} in flight, {} of {LATER_REQUESTS} during the drain, {} of {AFTER} after the removal; drain {:.0} \
          ms, removal {:.0} ms",
         losses[0],
         losses[1],
@@ -113,29 +113,29 @@ fn spec(servers: &[(&str, SocketAddr, u16)]) -> String {
 }
 
 /// Sends `total` concurrent requests, each on its own connection.
-fn requests(target: SocketAddr, total: u64) -> Vec<Result<Answer, Fault>> {
+fn send_concurrently(target: SocketAddr, total: u64) -> Vec<Result<HttpResponse, RequestError>> {
     runtime().block_on(async {
         let mut tasks = JoinSet::new();
         for _ in 0..total {
-            tasks.spawn(ask(target, "/", LIMIT));
+            tasks.spawn(http_get(target, "/", REQUEST_TIMEOUT));
         }
         tasks.join_all().await
     })
 }
 
-fn wait_under_way(socket: &RuntimeSocket) -> Result<(), String> {
+fn wait_until_in_flight(socket: &RuntimeSocket) -> Result<(), String> {
     runtime().block_on(async {
         let poll = async {
             loop {
                 let stat = socket.stat().await.map_err(|error| error.to_string())?;
                 let server = stat.server("app", "leaving");
-                if server.and_then(|server| server.number("scur")) == Some(UNDER_WAY) {
+                if server.and_then(|server| server.number("scur")) == Some(IN_FLIGHT) {
                     return Ok(());
                 }
                 tokio::time::sleep(Duration::from_millis(10)).await;
             }
         };
-        let outcome = tokio::time::timeout(WORK, poll).await;
+        let outcome = tokio::time::timeout(SERVER_DELAY, poll).await;
         outcome.unwrap_or_else(|_| Err("timed out waiting for the requests to reach the server".to_owned()))
     })
 }
@@ -149,7 +149,7 @@ fn runtime() -> Runtime {
 
 /// Raises the open-file limit. Clients and servers both run in this process, which exceeds the default limit of most
 /// shells.
-fn allow_many_files() {
+fn raise_file_limit() {
     let limit = getrlimit(Resource::Nofile);
     let raised = Rlimit {
         current: limit.maximum,

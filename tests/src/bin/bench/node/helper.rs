@@ -10,21 +10,21 @@ use std::process::ExitCode;
 use std::time::{Duration, Instant};
 
 use hafleet_haproxy::runtime::AdminState;
-use hafleet_haproxy::{FleetCertificate, Proxy, Rendered, Sandbox, Settings};
+use hafleet_haproxy::{FleetCertificate, Proxy, RenderedConfig, Sandbox, Settings};
 use hafleet_identity::Bundle;
-use hafleet_model::report::Change;
+use hafleet_model::report::ApplyMethod;
 use hafleet_model::secrets::CertificateName;
 use hafleet_model::spec::load;
 use hafleet_model::{Revision, Spec, Term};
-use hafleet_tests::machine::hafleet;
-use hafleet_tests::request::ask;
+use hafleet_tests::host::hafleet_binary;
+use hafleet_tests::request::http_get;
 
-use super::call::{Answer, Ask};
-use super::site::node_context;
+use super::protocol::{HelperResponse, HelperRequest};
+use super::testbed::node_context;
 
 /// How long to wait for the expected HTTP response after an apply.
-const LIMIT: Duration = Duration::from_secs(30);
-const GRACE: Duration = Duration::from_millis(500);
+const SERVE_TIMEOUT: Duration = Duration::from_secs(30);
+const STOP_GRACE_PERIOD: Duration = Duration::from_millis(500);
 
 type Result<T> = std::result::Result<T, Box<dyn Error>>;
 
@@ -44,10 +44,10 @@ pub(crate) fn run() -> ExitCode {
     let mut state = State::default();
     for line in std::io::stdin().lock().lines() {
         let line = line.expect("stdin is UTF-8");
-        let helper_request: Ask = serde_json::from_str(&line).expect("a valid request");
-        let response = runtime.block_on(state.answer(helper_request));
-        let response = response.unwrap_or_else(|error| Answer::Failed {
-            message: words(&*error),
+        let helper_request: HelperRequest = serde_json::from_str(&line).expect("a valid request");
+        let response = runtime.block_on(state.handle(helper_request));
+        let response = response.unwrap_or_else(|error| HelperResponse::Failed {
+            message: error_chain(&*error),
         });
         let mut text = serde_json::to_string(&response).expect("the response is serializable");
         text.push('\n');
@@ -61,64 +61,64 @@ pub(crate) fn run() -> ExitCode {
 }
 
 impl State {
-    async fn answer(&mut self, helper_request: Ask) -> Result<Answer> {
+    async fn handle(&mut self, helper_request: HelperRequest) -> Result<HelperResponse> {
         match helper_request {
-            Ask::Open { home } => self.open(&home).await,
-            Ask::Apply { spec } => {
-                let rendered = self.rendered(&spec)?;
+            HelperRequest::Open { home } => self.open(&home).await,
+            HelperRequest::Apply { spec } => {
+                let rendered = self.render(&spec)?;
                 self.apply(&rendered).await
             }
-            Ask::ApplyAndWait {
+            HelperRequest::ApplyAndWait {
                 spec,
                 address,
                 body,
-            } => self.served(&spec, address, body).await,
-            Ask::Drain {
+            } => self.apply_and_wait(&spec, address, body).await,
+            HelperRequest::Drain {
                 spec,
                 backend,
                 server,
             } => {
-                let mut rendered = self.rendered(&spec)?;
+                let mut rendered = self.render(&spec)?;
                 if !rendered.set_admin(&backend, &server, AdminState::Drain) {
                     return Err(format!("there is no server {backend}/{server}").into());
                 }
                 self.apply(&rendered).await
             }
-            Ask::Plan { spec, rounds } => self.plan(&parsed(&spec)?, rounds).await,
-            Ask::Certificates {
+            HelperRequest::Plan { spec, rounds } => self.plan(&parse_spec(&spec)?, rounds).await,
+            HelperRequest::Certificates {
                 certificates,
                 rounds,
-            } => self.certificates(certificates, rounds).await,
-            Ask::Stop => {
-                self.proxy()?.stop(GRACE).await;
-                Ok(Answer::Stopped)
+            } => self.replace_certificates(certificates, rounds).await,
+            HelperRequest::Stop => {
+                self.proxy()?.stop(STOP_GRACE_PERIOD).await;
+                Ok(HelperResponse::Stopped)
             }
         }
     }
 
-    async fn open(&mut self, home: &Path) -> Result<Answer> {
+    async fn open(&mut self, home: &Path) -> Result<HelperResponse> {
         let node = node_context(home);
         std::fs::create_dir_all(&node.certificate_dir)?;
-        let settings = Settings::new(node, home, home.join("run"), Sandbox::of(hafleet()));
+        let settings = Settings::new(node, home, home.join("run"), Sandbox::with_executable(hafleet_binary()));
         self.proxy = Some(Proxy::open(settings).await?);
-        Ok(Answer::Opened)
+        Ok(HelperResponse::Opened)
     }
 
     fn proxy(&mut self) -> Result<&mut Proxy> {
         Ok(self.proxy.as_mut().ok_or("no directory is open")?)
     }
 
-    fn rendered(&mut self, spec: &str) -> Result<Rendered> {
-        let spec = parsed(spec)?;
+    fn render(&mut self, spec: &str) -> Result<RenderedConfig> {
+        let spec = parse_spec(spec)?;
         Ok(self.proxy()?.render(&spec)?)
     }
 
-    async fn apply(&mut self, rendered: &Rendered) -> Result<Answer> {
+    async fn apply(&mut self, rendered: &RenderedConfig) -> Result<HelperResponse> {
         self.sequence += 1;
         let revision = Revision::new(Term(1), self.sequence);
         let started = Instant::now();
         let applied = self.proxy()?.apply(rendered, revision).await?;
-        Ok(Answer::Done {
+        Ok(HelperResponse::Done {
             change: applied.change,
             reason: applied.plan.reason,
             took: started.elapsed(),
@@ -127,12 +127,12 @@ impl State {
     }
 
     /// Applies `spec`, and measures the time from before planning until `address` returns `body`.
-    async fn served(&mut self, spec: &str, address: SocketAddr, body: String) -> Result<Answer> {
-        let rendered = self.rendered(spec)?;
+    async fn apply_and_wait(&mut self, spec: &str, address: SocketAddr, body: String) -> Result<HelperResponse> {
+        let rendered = self.render(spec)?;
         let started = Instant::now();
         let poller = tokio::spawn(async move {
-            while started.elapsed() < LIMIT {
-                let response = ask(address, "/", LIMIT).await;
+            while started.elapsed() < SERVE_TIMEOUT {
+                let response = http_get(address, "/", SERVE_TIMEOUT).await;
                 if response.is_ok_and(|response| response.body == body) {
                     return Some(started.elapsed());
                 }
@@ -142,15 +142,15 @@ impl State {
         });
         let mut response = self.apply(&rendered).await?;
         let latency = poller.await?.ok_or("timed out waiting for the expected response")?;
-        if let Answer::Done { served, .. } = &mut response {
+        if let HelperResponse::Done { served, .. } = &mut response {
             *served = Some(latency);
         }
         Ok(response)
     }
 
     /// Measures the time from storing a new certificate until HAProxy has loaded it, `rounds` times.
-    async fn certificates(&mut self, count: u32, rounds: u32) -> Result<Answer> {
-        let mut certificates = (0..count).map(certificate).collect::<Result<Vec<_>>>()?;
+    async fn replace_certificates(&mut self, count: u32, rounds: u32) -> Result<HelperResponse> {
+        let mut certificates = (0..count).map(generate_certificate).collect::<Result<Vec<_>>>()?;
         let names: Vec<_> = (0..count).map(|number| format!("c{number}.pem")).collect();
         let spec = format!(
             "version: 1\nfrontends:\n- {{name: web, binds: [{{port: 8443, tls: {{certificates: [{}]}}}}], default_backend: app}}\n\
@@ -158,34 +158,34 @@ impl State {
             names.join(", ")
         );
         let store = self.proxy()?.inspector().certificates().clone();
-        store.hold(certificates.clone())?;
-        let spec = parsed(&spec)?;
+        store.store(certificates.clone())?;
+        let spec = parse_spec(&spec)?;
         let proxy = self.proxy()?;
         let rendered = proxy.render(&spec)?;
         proxy.apply(&rendered, Revision::new(Term(1), 1)).await?;
         let mut times = Vec::new();
         for round in 0..=rounds {
-            certificates[0] = certificate(0)?;
+            certificates[0] = generate_certificate(0)?;
             let updated = certificates.clone();
             let started = Instant::now();
-            store.hold(updated)?;
+            store.store(updated)?;
             let rendered = proxy.render(&spec)?;
-            let plan = proxy.plan_soon(&rendered).await?;
+            let plan = proxy.plan_fast(&rendered).await?;
             let revision = Revision::new(Term(1), u64::from(round) + 2);
-            let applied = proxy.carry_out(plan, &rendered, revision).await?;
+            let applied = proxy.execute(plan, &rendered, revision).await?;
             // Skip the first round, which includes a one-time query of HAProxy's state after the reload.
             if round > 0 {
                 times.push(started.elapsed());
             }
-            if applied.change != Change::Runtime {
+            if applied.change != ApplyMethod::Runtime {
                 let reason = applied.plan.reason;
                 return Err(format!("the change needed a reload: {reason}").into());
             }
         }
-        Ok(Answer::Replaced { times })
+        Ok(HelperResponse::Replaced { times })
     }
 
-    async fn plan(&mut self, spec: &Spec, rounds: u32) -> Result<Answer> {
+    async fn plan(&mut self, spec: &Spec, rounds: u32) -> Result<HelperResponse> {
         let mut times = Vec::new();
         let proxy = self.proxy()?;
         let mut change = None;
@@ -197,7 +197,7 @@ impl State {
             times.push((rendering, started.elapsed() - rendering));
             change = Some(plan.change);
         }
-        Ok(Answer::Planned {
+        Ok(HelperResponse::Planned {
             change: change.ok_or("no rounds")?,
             times,
         })
@@ -205,7 +205,7 @@ impl State {
 }
 
 /// Generates a new self-signed certificate.
-fn certificate(number: u32) -> Result<FleetCertificate> {
+fn generate_certificate(number: u32) -> Result<FleetCertificate> {
     let generated = rcgen::generate_simple_self_signed([format!("www{number}.example.com")])?;
     let pem = format!("{}{}", generated.cert.pem(), generated.signing_key.serialize_pem());
     let bundle = Bundle::read([pem.as_str()])?;
@@ -216,12 +216,12 @@ fn certificate(number: u32) -> Result<FleetCertificate> {
     })
 }
 
-fn parsed(spec: &str) -> Result<Spec> {
+fn parse_spec(spec: &str) -> Result<Spec> {
     Ok(load(spec).map_err(|diagnostics| diagnostics.to_string())?.spec)
 }
 
 /// Formats an error and its sources on one line.
-fn words(error: &dyn Error) -> String {
+fn error_chain(error: &dyn Error) -> String {
     let causes = std::iter::successors(error.source(), |cause| (*cause).source());
     causes.fold(error.to_string(), |message, cause| {
         format!("{message}: {cause}")

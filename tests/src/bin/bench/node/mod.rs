@@ -3,25 +3,25 @@
 //! Most parts drive `hafleet_haproxy::Proxy` as the agent does, from a helper process inside the load balancer's
 //! namespace, so that only one HAProxy is measured. Alternatives are compared within a single run.
 
-pub(crate) mod call;
+pub(crate) mod protocol;
 mod certificates;
 mod drain;
 mod helper;
 mod servers;
 mod services;
-pub(crate) mod site;
+pub(crate) mod testbed;
 
-use crate::figure::Figure;
+use crate::measurement::Measurement;
 
 pub(crate) use helper::run as run_helper;
 
 /// The argument that runs this binary as the [`helper`] process.
-pub(crate) const HELPER: &str = "node-helper";
+pub(crate) const HELPER_ARGUMENT: &str = "node-helper";
 
 /// Runs the parts whose names contain `part`. `reloads` scales the round counts, with 100 for a full run.
-pub(crate) fn measure(reloads: u32, part: &str) -> Vec<Figure> {
+pub(crate) fn measure(reloads: u32, part: &str) -> Vec<Measurement> {
     let scale = |full: u32| (full * reloads / 100).clamp(1, full);
-    let parts: [(&str, &dyn Fn() -> Vec<Figure>); 4] = [
+    let parts: [(&str, &dyn Fn() -> Vec<Measurement>); 4] = [
         ("servers", &|| servers::measure(scale(50), scale(20))),
         ("certificates", &|| certificates::measure(scale(100))),
         ("services", &services::measure),

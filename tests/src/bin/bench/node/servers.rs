@@ -4,55 +4,55 @@ use std::fmt::Write as _;
 use std::net::{Ipv4Addr, SocketAddr};
 use std::time::Duration;
 
-use hafleet_model::report::Change;
-use hafleet_tests::backend::Backend;
+use hafleet_model::report::ApplyMethod;
+use hafleet_tests::backend::BackendServer;
 use hafleet_tests::{Fleet, spec};
 
-use super::call::{Answer, Applied, Ask, Helper};
-use super::site::{Site, TRAFFIC_PORT};
-use crate::figure::{Figure, percentile_ms, progress};
-use crate::reloads::pass;
+use super::protocol::{HelperResponse, ApplyOutcome, HelperRequest, Helper};
+use super::testbed::{Testbed, TRAFFIC_PORT};
+use crate::measurement::{Measurement, percentile_ms, progress};
+use crate::reloads::sleep_for;
 
 /// The new server's name and response body.
-const NEW: &str = "new";
+const NEW_SERVER_NAME: &str = "new";
 const NEW_SERVER: ([u8; 4], u16) = ([127, 0, 0, 1], 9010);
 /// The delay before the agent's memory is measured.
-const SETTLE: Duration = Duration::from_secs(5);
+const SETTLE_TIME: Duration = Duration::from_secs(5);
 
 /// Adds a server `rounds` times, and plans `plans` times.
-pub(crate) fn measure(rounds: u32, plans: u32) -> Vec<Figure> {
-    let added = one_more(rounds).unwrap_or_else(|reason| {
+pub(crate) fn measure(rounds: u32, plans: u32) -> Vec<Measurement> {
+    let added = add_server_latency(rounds).unwrap_or_else(|reason| {
         let name = "add a server to a backend of 1,000, from planning until served, p50";
-        vec![Figure::missing(name, "ms", &reason)]
+        vec![Measurement::missing(name, "ms", &reason)]
     });
-    let planned = ten_thousand(plans).unwrap_or_else(|reason| {
+    let planned = planning_time(plans).unwrap_or_else(|reason| {
         let name = "10,000 servers: render and plan, p50";
-        vec![Figure::missing(name, "ms", &reason)]
+        vec![Measurement::missing(name, "ms", &reason)]
     });
-    [added, planned, vec![memory()]].concat()
+    [added, planned, vec![agent_memory()]].concat()
 }
 
 /// Adds a server alternately at runtime and with a reload. The existing servers have weight 0, so the first response
 /// comes from the new server.
-fn one_more(rounds: u32) -> Result<Vec<Figure>, String> {
-    let testbed = Site::new();
-    let _new_server = Backend::start(&testbed.node, NEW_SERVER.into(), NEW);
-    let mut helper = testbed.helper()?;
+fn add_server_latency(rounds: u32) -> Result<Vec<Measurement>, String> {
+    let testbed = Testbed::new();
+    let _new_server = BackendServer::start(&testbed.node, NEW_SERVER.into(), NEW_SERVER_NAME);
+    let mut helper = testbed.start_helper()?;
     let (mut runtime_times, mut reload_times) = (Vec::new(), Vec::new());
     let (mut apply_times, mut reload_note) = (Vec::new(), String::new());
-    helper.apply(&Ask::Apply {
-        spec: thousand("0", false),
+    helper.apply(&HelperRequest::Apply {
+        spec: large_spec("0", false),
     })?;
     for round in 1..=rounds {
         let (before, after) = ((round - 1).to_string(), round.to_string());
-        let added = add(&mut helper, &before, &before)?;
-        if added.change != Change::Runtime {
+        let added = readd_server(&mut helper, &before, &before)?;
+        if added.change != ApplyMethod::Runtime {
             reload_note = format!("; needed a reload: {}", added.reason);
         }
         runtime_times.push(added.served);
         apply_times.push(added.took);
-        let with_reload = add(&mut helper, &before, &after)?;
-        if with_reload.change != Change::Reload {
+        let with_reload = readd_server(&mut helper, &before, &after)?;
+        if with_reload.change != ApplyMethod::Reload {
             return Err(format!("expected a reload, got {:?}", with_reload.change));
         }
         reload_times.push(with_reload.served);
@@ -62,7 +62,7 @@ fn one_more(rounds: u32) -> Result<Vec<Figure>, String> {
     let [p50, p99] = [50, 99].map(|percent| percentile_ms(&runtime_times, percent));
     let reload = percentile_ms(&reload_times, 50);
     let apply = percentile_ms(&apply_times, 50);
-    let mut result = Figure::under(
+    let mut result = Measurement::below(
         "add a server to a backend of 1,000, from planning until served, p50",
         p50,
         "ms",
@@ -70,40 +70,40 @@ fn one_more(rounds: u32) -> Result<Vec<Figure>, String> {
     );
     result.ok &= reload_note.is_empty();
     Ok(vec![
-        result.beside(format!(
+        result.with_note(format!(
             "p99 {p99:.1} ms; the whole apply {apply:.1} ms; {rounds} rounds{reload_note}"
         )),
-        Figure::plain(
+        Measurement::without_limit(
             "the same with a reload, p50",
             reload,
             "ms",
         )
-        .beside(format!("p99 {:.1} ms", percentile_ms(&reload_times, 99))),
-        Figure::over("speedup over the reload", reload / p50, "times", 10.0),
+        .with_note(format!("p99 {:.1} ms", percentile_ms(&reload_times, 99))),
+        Measurement::at_least("speedup over the reload", reload / p50, "times", 10.0),
     ])
 }
 
 /// Removes the new server and adds it again. The addition needs a reload if the markers `before` and `after` differ.
-fn add(helper: &mut Helper, before: &str, after: &str) -> Result<Applied, String> {
-    helper.apply(&Ask::Apply {
-        spec: thousand(before, false),
+fn readd_server(helper: &mut Helper, before: &str, after: &str) -> Result<ApplyOutcome, String> {
+    helper.apply(&HelperRequest::Apply {
+        spec: large_spec(before, false),
     })?;
-    helper.apply(&Ask::ApplyAndWait {
-        spec: thousand(after, true),
+    helper.apply(&HelperRequest::ApplyAndWait {
+        spec: large_spec(after, true),
         address: (Ipv4Addr::LOCALHOST, TRAFFIC_PORT).into(),
-        body: NEW.to_owned(),
+        body: NEW_SERVER_NAME.to_owned(),
     })
 }
 
 /// Returns a spec with 1,000 servers of weight 0, and optionally the new server. Changing `marker` forces a reload.
-fn thousand(marker: &str, has_new_server: bool) -> String {
+fn large_spec(marker: &str, has_new_server: bool) -> String {
     let mut text = frontend(marker, "app0");
-    backend(&mut text, 0, 0);
+    write_backend(&mut text, 0, 0);
     if has_new_server {
         let (address, port) = (Ipv4Addr::from(NEW_SERVER.0), NEW_SERVER.1);
         writeln!(
             text,
-            "  - {{name: {NEW}, address: {address}, port: {port}, weight: 100}}"
+            "  - {{name: {NEW_SERVER_NAME}, address: {address}, port: {port}, weight: 100}}"
         )
         .expect("writing to a String cannot fail");
     }
@@ -118,7 +118,7 @@ fn frontend(marker: &str, backend: &str) -> String {
 }
 
 /// Appends a backend of 1,000 servers at addresses where nothing listens.
-fn backend(text: &mut String, number: u8, weight: u16) {
+fn write_backend(text: &mut String, number: u8, weight: u16) {
     writeln!(text, "- name: app{number}\n  servers:").expect("writing to a String cannot fail");
     for server in 0..1000_u16 {
         let [high, low] = server.to_be_bytes();
@@ -131,14 +131,14 @@ fn backend(text: &mut String, number: u8, weight: u16) {
     }
 }
 
-fn ten_thousand(rounds: u32) -> Result<Vec<Figure>, String> {
+fn planning_time(rounds: u32) -> Result<Vec<Measurement>, String> {
     eprintln!("10,000 servers in 10 backends");
-    let testbed = Site::new();
-    let mut helper = testbed.helper()?;
+    let testbed = Testbed::new();
+    let mut helper = testbed.start_helper()?;
     let spec_with_weight = |weight_of_last| {
         let mut text = frontend("0", "app0");
         for number in 0..10 {
-            backend(&mut text, number, 100);
+            write_backend(&mut text, number, 100);
         }
         writeln!(
             text,
@@ -147,15 +147,15 @@ fn ten_thousand(rounds: u32) -> Result<Vec<Figure>, String> {
         .expect("writing to a String cannot fail");
         text
     };
-    helper.apply(&Ask::Apply { spec: spec_with_weight(100) })?;
-    let planned = helper.ask(&Ask::Plan {
+    helper.apply(&HelperRequest::Apply { spec: spec_with_weight(100) })?;
+    let planned = helper.call(&HelperRequest::Plan {
         spec: spec_with_weight(50),
         rounds,
     });
-    let Answer::Planned { change, times } = planned else {
+    let HelperResponse::Planned { change, times } = planned else {
         return Err(format!("{planned:?}"));
     };
-    if change != Change::Runtime {
+    if change != ApplyMethod::Runtime {
         return Err(format!("expected a runtime change for a weight, got {change:?}"));
     }
     let (renders, plans): (Vec<_>, Vec<_>) = times.iter().copied().unzip();
@@ -168,26 +168,26 @@ fn ten_thousand(rounds: u32) -> Result<Vec<Figure>, String> {
     );
     let name = "10,000 servers: render and plan, p50";
     Ok(vec![
-        Figure::under(name, percentile_ms(&totals, 50), "ms", 50.0).beside(note),
+        Measurement::below(name, percentile_ms(&totals, 50), "ms", 50.0).with_note(note),
     ])
 }
 
 /// Measures the agent's memory in a single-node fleet after applying a spec with 10,000 servers.
-fn memory() -> Figure {
+fn agent_memory() -> Measurement {
     eprintln!("an agent with 10,000 servers");
     let fleet = Fleet::builder().nodes(1).start();
     let servers: Vec<SocketAddr> = (0..10_000)
         .map(|number| ([10, 77, 1, 1], 10_000 + number).into())
         .collect();
-    fleet.apply_everywhere(1, &spec::marked("many", &servers));
-    pass(SETTLE);
+    fleet.apply_and_wait(1, &spec::marked_spec("many", &servers));
+    sleep_for(SETTLE_TIME);
     let agent = fleet.node(1).agent_process();
     #[expect(
         clippy::cast_precision_loss,
         reason = "process sizes are far below 2^52 bytes"
     )]
     let bytes = agent.resident_bytes() as f64;
-    Figure::under(
+    Measurement::below(
         "10,000 servers: agent's resident memory",
         bytes / 1e6,
         "MB",

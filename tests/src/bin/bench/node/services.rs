@@ -8,16 +8,16 @@ use std::time::{Duration, Instant};
 
 use hafleet_tests::Fleet;
 
-use crate::figure::Figure;
-use crate::reloads::pass;
+use crate::measurement::Measurement;
+use crate::reloads::sleep_for;
 
 const SERVICES: u16 = 500;
 /// Exceeds the 20 s for which an agent polls the health checks of a new configuration more often.
-const SETTLE: Duration = Duration::from_secs(25);
-const WATCH: Duration = Duration::from_secs(30);
+const SETTLE_TIME: Duration = Duration::from_secs(25);
+const MEASUREMENT_WINDOW: Duration = Duration::from_secs(30);
 
 /// Measures the CPU usage of the agent and HAProxy, and counts connections to the servers.
-pub(crate) fn measure() -> Vec<Figure> {
+pub(crate) fn measure() -> Vec<Measurement> {
     let fleet = Fleet::builder().nodes(1).start();
     let address = ([10, 77, 0, 1], 9_100);
     let listener = fleet
@@ -41,20 +41,20 @@ pub(crate) fn measure() -> Vec<Figure> {
     for number in 0..SERVICES {
         writeln!(spec, "- {{name: to{number}, mode: tcp, servers: [{{name: one, address: 10.77.0.1, port: 9100}}]}}").expect("writing to a String cannot fail");
     }
-    fleet.apply_everywhere(1, &spec);
-    pass(SETTLE);
-    eprintln!("measuring {SERVICES} idle TCP services for {WATCH:?}");
+    fleet.apply_and_wait(1, &spec);
+    sleep_for(SETTLE_TIME);
+    eprintln!("measuring {SERVICES} idle TCP services for {MEASUREMENT_WINDOW:?}");
     let processes = [fleet.node(1).agent_process(), fleet.node(1).haproxy()];
     let before = processes
         .each_ref()
-        .map(hafleet_tests::process::Process::processor_time);
+        .map(hafleet_tests::process::Process::cpu_time);
     let started = Instant::now();
-    pass(WATCH);
+    sleep_for(MEASUREMENT_WINDOW);
     let window_secs = started.elapsed().as_secs_f64();
     let mut cpu_percents = [0.0; 2];
     for ((cpu_percent, process), before) in cpu_percents.iter_mut().zip(&processes).zip(before) {
         *cpu_percent = process
-            .processor_time()
+            .cpu_time()
             .saturating_sub(before)
             .as_secs_f64()
             / window_secs
@@ -63,14 +63,14 @@ pub(crate) fn measure() -> Vec<Figure> {
     let [agent, haproxy] = cpu_percents;
     let accepted = u32::try_from(connections.load(Ordering::Relaxed)).unwrap_or(u32::MAX);
     vec![
-        Figure::under(
+        Measurement::below(
             "500 idle TCP services: CPU of agent and HAProxy",
             agent + haproxy,
             "% of a core",
             1.0,
         )
-        .beside(format!("agent {agent:.2}, HAProxy {haproxy:.2}")),
-        Figure::exactly(
+        .with_note(format!("agent {agent:.2}, HAProxy {haproxy:.2}")),
+        Measurement::exactly(
             "500 idle TCP services: connections to servers",
             f64::from(accepted),
             "",

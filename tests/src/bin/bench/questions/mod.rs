@@ -1,27 +1,27 @@
 //! Checks and queries: their latency and response size, and the time to parse a statistics page.
 
-mod asked;
-mod page;
+mod rolling_restart;
+mod stats_page;
 
-pub(crate) use asked::spec;
+pub(crate) use rolling_restart::spec;
 
-use crate::figure::Figure;
+use crate::measurement::Measurement;
 
 /// Runs the group. `scale` maps a full round count to the count for this run.
-pub(crate) fn measure(scale: impl Fn(u32) -> u32) -> Vec<Figure> {
+pub(crate) fn measure(scale: impl Fn(u32) -> u32) -> Vec<Measurement> {
     [
-        page::measure(scale(100)),
-        asked::measure(
-            &asked::Size {
+        stats_page::measure(scale(100)),
+        rolling_restart::measure(
+            &rolling_restart::FleetSize {
                 nodes: 3,
                 servers: 1_000,
             },
             scale(200),
             100.0,
         ),
-        asked::measure(
+        rolling_restart::measure(
             // A quick run also uses fewer nodes.
-            &asked::Size {
+            &rolling_restart::FleetSize {
                 nodes: u8::try_from(scale(50)).unwrap_or(50).max(2),
                 servers: 200,
             },

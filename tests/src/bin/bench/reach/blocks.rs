@@ -5,28 +5,28 @@ use std::fmt::Write as _;
 use std::net::Ipv4Addr;
 use std::time::{Duration, Instant};
 
-use hafleet_tests::load::{Load, Plan};
-use hafleet_tests::request::{Fault, ask_from};
+use hafleet_tests::load::{Load, LoadPlan};
+use hafleet_tests::request::{RequestError, http_get_from};
 use hafleet_tests::{Fleet, wait_for};
 
-use crate::figure::{Figure, percentile_ms, progress};
-use crate::reloads::{count, pass};
+use crate::measurement::{Measurement, percentile_ms, progress};
+use crate::reloads::{to_f64, sleep_for};
 
 const ENTRIES: u32 = 100_000;
-const LIST: &str = "blocklist.txt";
+const LIST_FILE: &str = "blocklist.txt";
 /// Requests per second while the list is replaced.
 const RATE: u32 = 300;
 /// The duration of each latency measurement, with and without replacements.
-const WATCHED: Duration = Duration::from_secs(20);
-const PAUSE: Duration = Duration::from_secs(4);
-const LIMIT: Duration = Duration::from_secs(60);
+const LOAD_DURATION: Duration = Duration::from_secs(20);
+const REPLACEMENT_INTERVAL: Duration = Duration::from_secs(4);
+const BLOCK_TIMEOUT: Duration = Duration::from_secs(60);
 
-pub(crate) fn measure(scale: impl Fn(u32) -> u32) -> Vec<Figure> {
-    vec![blocked(scale(50)), noticed()]
+pub(crate) fn measure(scale: impl Fn(u32) -> u32) -> Vec<Measurement> {
+    vec![block_latency(scale(50)), added_latency()]
 }
 
 /// Returns [`ENTRIES`] addresses in 100.64.0.0/10, starting at offset `first`. No client uses that range.
-fn list(first: u32) -> String {
+fn deny_list(first: u32) -> String {
     let mut text = String::new();
     for number in first..first + ENTRIES {
         let address = Ipv4Addr::from(u32::from(Ipv4Addr::new(100, 64, 0, 0)) + number);
@@ -36,36 +36,36 @@ fn list(first: u32) -> String {
 }
 
 /// Starts a fleet whose frontend rejects the addresses in the deny list.
-fn fleet(nodes: u8) -> Fleet {
+fn start_fleet(nodes: u8) -> Fleet {
     let fleet = Fleet::builder().nodes(nodes).start();
-    let with_deny_list = format!("default_backend: app\n    access: [{{deny_file: {LIST}}}]");
+    let with_deny_list = format!("default_backend: app\n    access: [{{deny_file: {LIST_FILE}}}]");
     let spec = fleet
         .spec("first")
         .replace("default_backend: app", &with_deny_list);
-    fleet.apply_everywhere(1, &format!("{spec}\nfiles: {{{LIST}: \"192.0.2.1\"}}\n"));
-    put(&fleet, 0);
+    fleet.apply_and_wait(1, &format!("{spec}\nfiles: {{{LIST_FILE}: \"192.0.2.1\"}}\n"));
+    put_list(&fleet, 0);
     fleet
 }
 
 /// Replaces the deny list with one that starts at offset `first`.
-fn put(fleet: &Fleet, first: u32) {
-    let file = fleet.scratch().file(LIST, &list(first));
+fn put_list(fleet: &Fleet, first: u32) {
+    let file = fleet.scratch().file(LIST_FILE, &deny_list(first));
     let file = file.to_str().expect("the path is UTF-8");
-    let arguments = ["file", "put", LIST, file, "--wait", "60s"];
+    let arguments = ["file", "put", LIST_FILE, file, "--wait", "60s"];
     fleet.client().run(&arguments).expect_code(0);
 }
 
 /// Measures the time from the block command until all ten nodes return 403.
-fn blocked(rounds: u32) -> Figure {
-    let fleet = fleet(10);
-    let attacker = fleet.bystander(1);
+fn block_latency(rounds: u32) -> Measurement {
+    let fleet = start_fleet(10);
+    let attacker = fleet.add_external_host(1);
     let status = |number: &usize| {
-        let node = fleet.node(*number).traffic();
-        ask_from(&attacker, node, Duration::from_secs(5)).map(drop)
+        let node = fleet.node(*number).traffic_address();
+        http_get_from(&attacker, node, Duration::from_secs(5)).map(drop)
     };
-    let wait_for_status = |expected: Result<(), Fault>| {
-        for number in &fleet.numbers() {
-            wait_for("the node returns the expected status to the attacker", LIMIT, || {
+    let wait_for_status = |expected: Result<(), RequestError>| {
+        for number in &fleet.node_numbers() {
+            wait_for("the node returns the expected status to the attacker", BLOCK_TIMEOUT, || {
                 let actual = status(number);
                 (actual == expected)
                     .then_some(())
@@ -79,7 +79,7 @@ fn blocked(rounds: u32) -> Figure {
         let started = Instant::now();
         let arguments = ["block", "10.77.0.201", "--for", "1h"];
         fleet.client().run(&arguments).expect_code(0);
-        wait_for_status(Err(Fault::Status(403)));
+        wait_for_status(Err(RequestError::Status(403)));
         times.push(started.elapsed());
         fleet
             .client()
@@ -90,35 +90,35 @@ fn blocked(rounds: u32) -> Figure {
     }
     let name = "block a client, until all ten nodes return 403, p99";
     let median = format!("median {:.0} ms", percentile_ms(&times, 50));
-    Figure::under(name, percentile_ms(&times, 99), "ms", 1_000.0).beside(median)
+    Measurement::below(name, percentile_ms(&times, 99), "ms", 1_000.0).with_note(median)
 }
 
 /// Measures the p99.9 request latency that replacing the list adds.
-fn noticed() -> Figure {
-    let fleet = fleet(1);
+fn added_latency() -> Measurement {
+    let fleet = start_fleet(1);
     let tail_latency = |change: &dyn Fn(u32)| {
-        let targets = vec![fleet.node(1).traffic()];
+        let targets = vec![fleet.node(1).traffic_address()];
         let load = Load::start(
             fleet.outside(),
-            Plan {
+            LoadPlan {
                 targets,
                 rate: RATE,
             },
         );
         let started = Instant::now();
         for round in 0.. {
-            if started.elapsed() >= WATCHED {
+            if started.elapsed() >= LOAD_DURATION {
                 break;
             }
             change(round);
-            pass(PAUSE);
+            sleep_for(REPLACEMENT_INTERVAL);
         }
-        let latency = load.stop_whole().latency;
-        count(latency.value_at_quantile(0.999)) / 1e3
+        let latency = load.stop_expecting_no_errors().latency;
+        to_f64(latency.value_at_quantile(0.999)) / 1e3
     };
     let quiet = tail_latency(&|_| {});
-    let replaced = tail_latency(&|round| put(&fleet, (round + 1) * ENTRIES));
+    let replaced = tail_latency(&|round| put_list(&fleet, (round + 1) * ENTRIES));
     let name = "added request latency while replacing a list of 100,000, p99.9";
-    Figure::under(name, replaced - quiet, "ms", 20.0)
-        .beside(format!("{replaced:.0} ms with replacements, {quiet:.0} ms without"))
+    Measurement::below(name, replaced - quiet, "ms", 20.0)
+        .with_note(format!("{replaced:.0} ms with replacements, {quiet:.0} ms without"))
 }

@@ -2,26 +2,26 @@
 
 use hafleet_tests::Fleet;
 
-use crate::figure::Figure;
+use crate::measurement::Measurement;
 
-const LIMIT: u32 = 300;
+const REQUESTS_PER_MINUTE: u32 = 300;
 
-pub(crate) fn measure() -> Vec<Figure> {
+pub(crate) fn measure() -> Vec<Measurement> {
     let fleet = Fleet::builder().start();
     let limited = format!(
-        "default_backend: app\n    rate_limits: [{{requests: {LIMIT}, per: 1m, scope: fleet}}]"
+        "default_backend: app\n    rate_limits: [{{requests: {REQUESTS_PER_MINUTE}, per: 1m, scope: fleet}}]"
     );
     let spec = fleet.spec("first");
-    fleet.apply_everywhere(1, &spec.replace("default_backend: app", &limited));
-    let served = fleet.ask_until_refused(2 * LIMIT);
+    fleet.apply_and_wait(1, &spec.replace("default_backend: app", &limited));
+    let served = fleet.request_until_limited(2 * REQUESTS_PER_MINUTE);
     vec![
-        Figure::over(
+        Measurement::at_least(
             "fleet-wide limit of 300 on three nodes: served until any node rejects",
             f64::from(served.before_any),
             "requests",
-            f64::from(LIMIT),
+            f64::from(REQUESTS_PER_MINUTE),
         ),
-        Figure::under(
+        Measurement::below(
             "the same: served until all nodes reject",
             f64::from(served.before_all),
             "requests",

@@ -4,12 +4,12 @@ mod blocks;
 mod limits;
 mod routes;
 
-use crate::figure::{Figure, told};
+use crate::measurement::{Measurement, log_results};
 
 /// Runs the group. `scale` maps a full round count to the count for this run.
-pub(crate) fn measure(scale: impl Fn(u32) -> u32) -> Vec<Figure> {
-    let mut results = told(blocks::measure(&scale));
-    results.extend(told(limits::measure()));
-    results.extend(told(routes::measure(&scale)));
+pub(crate) fn measure(scale: impl Fn(u32) -> u32) -> Vec<Measurement> {
+    let mut results = log_results(blocks::measure(&scale));
+    results.extend(log_results(limits::measure()));
+    results.extend(log_results(routes::measure(&scale)));
     results
 }

@@ -4,20 +4,20 @@ use std::fmt::Write as _;
 use std::time::{Duration, Instant};
 
 use hafleet_tests::Fleet;
-use hafleet_tests::certificate::Certificate;
+use hafleet_tests::certificate::TestCertificate;
 
 use crate::change;
-use crate::figure::Figure;
+use crate::measurement::Measurement;
 
 /// The number of backends, each with a route and a routing test.
 const COUNT: usize = 1_000;
 
-pub(crate) fn measure(scale: impl Fn(u32) -> u32) -> Vec<Figure> {
-    vec![added_to_apply(), one_server_more(scale(100))]
+pub(crate) fn measure(scale: impl Fn(u32) -> u32) -> Vec<Measurement> {
+    vec![apply_overhead(), add_server_latency(scale(100))]
 }
 
 /// Measures adding a server to a spec with routing tests. A change that affects only servers should skip the tests.
-fn one_server_more(rounds: u32) -> Figure {
+fn add_server_latency(rounds: u32) -> Measurement {
     let fleet = Fleet::builder().nodes(1).start();
     let mut text = change::spec(&fleet, COUNT, 0);
     text.push_str("tests:\n");
@@ -25,16 +25,16 @@ fn one_server_more(rounds: u32) -> Figure {
         let test = format!("{{url: 'http://big.test:8080/{number}', backend: big}}");
         writeln!(text, "  - {test}").expect("writing to a String cannot fail");
     }
-    fleet.apply_everywhere(1, &text);
+    fleet.apply_and_wait(1, &text);
     let name = "1,000 servers and 1,000 routing tests, 1 node";
-    change::one_by_one(&fleet, name, rounds, 12.0)
+    change::add_server_latency(&fleet, name, rounds, 12.0)
 }
 
-fn added_to_apply() -> Figure {
+fn apply_overhead() -> Measurement {
     let fleet = Fleet::builder().nodes(1).start();
     let directory = fleet.scratch().directory("tests-of-routes");
-    let generated = Certificate::make(directory, "www.example.com", "ec:prime256v1");
-    let [certificate, key] = ["cert.pem", "key.pem"].map(|name| generated.file(name));
+    let generated = TestCertificate::generate(directory, "www.example.com", "ec:prime256v1");
+    let [certificate, key] = ["cert.pem", "key.pem"].map(|name| generated.path(name));
     let put_command = ["certificate", "put", "www.pem", &certificate, &key];
     fleet.client().run(&put_command).expect_code(0);
     let apply = |marker: &str, arguments: &[&str]| -> Duration {
@@ -48,7 +48,7 @@ fn added_to_apply() -> Figure {
     let with_tests = apply("third", &[]);
     let added = with_tests.saturating_sub(without_tests).as_secs_f64();
     let name = "time added to apply by 1,000 routing tests, half over TLS";
-    Figure::under(name, added, "s", 2.0)
+    Measurement::below(name, added, "s", 2.0)
 }
 
 fn spec(marker: &str) -> String {

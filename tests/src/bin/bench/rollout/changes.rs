@@ -4,7 +4,7 @@ use super::shop::{SERVERS, port};
 
 /// The effect of a bad change on clients.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum Harm {
+pub(super) enum Impact {
     /// Every request to a service, or every TLS or TCP connection, fails.
     Total,
     /// Only some requests fail.
@@ -17,73 +17,73 @@ pub(super) enum Harm {
 
 pub(super) type Edit = fn(&str) -> String;
 
-pub(super) const BAD: [(&str, Harm, Edit); 18] = [
-    ("a route to an empty backend", Harm::Total, |spec| {
+pub(super) const BAD: [(&str, Impact, Edit); 18] = [
+    ("a route to an empty backend", Impact::Total, |spec| {
         spec.replace("backend: s2}", "backend: nowhere}") + "  - name: nowhere\n"
     }),
-    ("a misspelled host", Harm::Total, |spec| {
+    ("a misspelled host", Impact::Total, |spec| {
         spec.replace("host: s2.test", "host: s2.tset")
     }),
-    ("a timeout that is too short", Harm::Total, |spec| {
+    ("a timeout that is too short", Impact::Total, |spec| {
         in_backend(spec, 3, "server: 5s", "server: 50ms")
     }),
-    ("a rate limit that is too low", Harm::Partial, |spec| {
+    ("a rate limit that is too low", Impact::Partial, |spec| {
         in_frontend(
             spec,
             "rate_limits: [{requests: 100, per: 10s, host: s1.test}]",
         )
     }),
-    ("a wrong health check", Harm::Total, |spec| {
+    ("a wrong health check", Impact::Total, |spec| {
         in_backend(spec, 2, "path: /health", "path: /healthz")
     }),
-    ("no TLS to servers", Harm::Total, |spec| {
+    ("no TLS to servers", Impact::Total, |spec| {
         spec.replace(", tls: {verify: false}", "")
     }),
-    ("a certificate for another name", Harm::Total, |spec| {
+    ("a certificate for another name", Impact::Total, |spec| {
         spec.replace("[shop.pem]", "[other.pem]")
     }),
-    ("a wrong server port", Harm::Total, |spec| {
+    ("a wrong server port", Impact::Total, |spec| {
         in_backend(spec, 1, "port: 811", "port: 911")
     }),
     (
         "an allow list that locks clients out",
-        Harm::Total,
+        Impact::Total,
         |spec| in_frontend(spec, "access: [{host: s2.test, allow: [192.0.2.0/24]}]"),
     ),
     (
         "a header that breaks the application",
-        Harm::Total,
+        Impact::Total,
         |spec| set_header(spec, "content-encoding gzip"),
     ),
-    ("maxconn 1", Harm::Partial, |spec| {
+    ("maxconn 1", Impact::Partial, |spec| {
         in_frontend(spec, "maxconn: 1")
     }),
-    ("only one server left", Harm::Partial, |spec| {
+    ("only one server left", Impact::Partial, |spec| {
         keep_servers(spec, 1, 1)
     }),
-    ("a rule that denies everything", Harm::Total, |spec| {
+    ("a rule that denies everything", Impact::Total, |spec| {
         in_frontend(spec, "raw: [http-request deny]")
     }),
     (
         "a small site falls to the default backend",
-        Harm::SmallSite,
+        Impact::SmallSite,
         |spec| spec.replace("host: s4.test", "host: s4.tset"),
     ),
-    ("a small site matches no route", Harm::SmallSite, |spec| {
+    ("a small site matches no route", Impact::SmallSite, |spec| {
         spec.replace("host: s4.test", "host: s4.tset")
             .replace("    default_backend: rest\n", "")
     }),
     (
         "a renamed frontend that denies everything",
-        Harm::Total,
+        Impact::Total,
         |spec| in_frontend(spec, "raw: [http-request deny]").replace("name: web", "name: edge"),
     ),
     (
         "an unexpected PROXY header in TCP mode",
-        Harm::Total,
+        Impact::Total,
         |spec| spec.replace("port: 8139}", "port: 8139, send_proxy: true}"),
     ),
-    ("servers respond with 503", Harm::Direct, |spec| {
+    ("servers respond with 503", Impact::Direct, |spec| {
         set_header(spec, "x-pool none")
     }),
 ];

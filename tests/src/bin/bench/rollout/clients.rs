@@ -7,7 +7,7 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::thread::JoinHandle;
 use std::time::Duration;
 
-use hafleet_identity::WebTrust;
+use hafleet_identity::ExternalTrust;
 use hafleet_tests::Fleet;
 use rand::SeedableRng as _;
 use rand::rngs::StdRng;
@@ -26,7 +26,7 @@ pub(super) const NAME: &str = "shop.test";
 /// A request and its expected status.
 pub(super) struct Request {
     pub(super) port: u16,
-    pub(super) trust: Option<WebTrust>,
+    pub(super) trust: Option<ExternalTrust>,
     pub(super) host: String,
     pub(super) path: &'static str,
     pub(super) status: &'static str,
@@ -60,7 +60,7 @@ impl Clients {
             Arc::clone(&losses),
             Arc::clone(&stop),
         );
-        let thread = Some(fleet.outside().thread(move || runtime().block_on(run)));
+        let thread = Some(fleet.outside().spawn_thread(move || runtime().block_on(run)));
         Self {
             losses,
             stop,
@@ -116,7 +116,7 @@ async fn run(
                 let text =
                     format!("GET {path} HTTP/1.1\r\nHost: {host}\r\nConnection: close\r\n\r\n");
                 let received =
-                    match timeout(TIMEOUT, ask((address, port).into(), trust, &text)).await {
+                    match timeout(TIMEOUT, fetch_status_line((address, port).into(), trust, &text)).await {
                         Ok(Some(line)) if line.contains(status) => return,
                         Ok(Some(line)) => line,
                         Ok(None) => "no response".to_owned(),
@@ -129,15 +129,15 @@ async fn run(
 }
 
 /// Sends `request`, and returns the status line, or `None` if the response is incomplete.
-async fn ask(address: SocketAddr, trust: Option<WebTrust>, request: &str) -> Option<String> {
+async fn fetch_status_line(address: SocketAddr, trust: Option<ExternalTrust>, request: &str) -> Option<String> {
     let stream = TcpStream::connect(address).await.ok()?;
     match trust {
-        Some(trust) => converse(trust.connect(stream, NAME).await.ok()?, request).await,
-        None => converse(stream, request).await,
+        Some(trust) => exchange(trust.connect(stream, NAME).await.ok()?, request).await,
+        None => exchange(stream, request).await,
     }
 }
 
-async fn converse(
+async fn exchange(
     mut stream: impl AsyncRead + AsyncWrite + Unpin,
     request: &str,
 ) -> Option<String> {

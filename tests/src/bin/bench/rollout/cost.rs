@@ -7,34 +7,34 @@ use hafleet_tests::Fleet;
 use hafleet_tests::process::Process;
 
 use super::shop::{MARKER, PORTS};
-use crate::figure::Figure;
-use crate::reloads::pass;
+use crate::measurement::Measurement;
+use crate::reloads::sleep_for;
 
-const WATCHED: Duration = Duration::from_secs(20);
-const SETTLES: Duration = Duration::from_secs(5);
+const MEASUREMENT_WINDOW: Duration = Duration::from_secs(20);
+const SETTLE_TIME: Duration = Duration::from_secs(5);
 /// The sizes of HAProxy's statistics page in rows, each with its limit as a percentage of one core.
 const ROWS: [(usize, Option<f64>); 2] = [(20, Some(1.0)), (500, None)];
 
 /// Measures the CPU usage that a canary adds in a fleet without clients.
-pub(super) fn measure(fleet: &Fleet) -> Vec<Figure> {
+pub(super) fn measure(fleet: &Fleet) -> Vec<Measurement> {
     let mut results = Vec::new();
     for (rows, limit) in ROWS {
-        eprintln!("measuring the cost of a canary with {rows} statistics rows for {WATCHED:?}");
-        fleet.apply_everywhere(1, &spec(rows, "before"));
+        eprintln!("measuring the cost of a canary with {rows} statistics rows for {MEASUREMENT_WINDOW:?}");
+        fleet.apply_and_wait(1, &spec(rows, "before"));
         let leader = fleet.leader();
-        let canary = fleet.but(&[leader])[0];
+        let canary = fleet.all_except(&[leader])[0];
         let measure_cpu = || {
-            pass(SETTLES);
+            sleep_for(SETTLE_TIME);
             let processes = [
                 fleet.node(leader).agent_process(),
                 fleet.node(canary).agent_process(),
                 fleet.node(canary).haproxy(),
             ];
-            let before = processes.each_ref().map(Process::processor_time);
-            pass(WATCHED);
-            let after = processes.each_ref().map(Process::processor_time);
+            let before = processes.each_ref().map(Process::cpu_time);
+            sleep_for(MEASUREMENT_WINDOW);
+            let after = processes.each_ref().map(Process::cpu_time);
             let utilization = |index: usize| {
-                (after[index].as_secs_f64() - before[index].as_secs_f64()) / WATCHED.as_secs_f64()
+                (after[index].as_secs_f64() - before[index].as_secs_f64()) / MEASUREMENT_WINDOW.as_secs_f64()
             };
             [0, 1, 2].map(|index| utilization(index) * 100.0)
         };
@@ -55,10 +55,10 @@ pub(super) fn measure(fleet: &Fleet) -> Vec<Figure> {
             let name = format!("canary with {rows} statistics rows, CPU of {process_name}");
             let (added, unit) = (with_canary[index] - without_canary[index], "% of a core");
             let result = match limit {
-                Some(limit) => Figure::under(&name, added, unit, limit),
-                None => Figure::plain(&name, added, unit),
+                Some(limit) => Measurement::below(&name, added, unit, limit),
+                None => Measurement::without_limit(&name, added, unit),
             };
-            results.push(result.beside(format!("{:.1} without a canary", without_canary[index])));
+            results.push(result.with_note(format!("{:.1} without a canary", without_canary[index])));
         }
     }
     results

@@ -5,7 +5,7 @@
 mod changes;
 mod clients;
 mod cost;
-mod marks;
+mod markers;
 mod recording;
 mod replay;
 mod shop;
@@ -13,11 +13,11 @@ mod waves;
 
 use std::time::Duration;
 
-use crate::figure::{Figure, percentile_ms, told};
-use crate::reloads::{count, pass};
-use changes::{BAD, GOOD, Harm};
+use crate::measurement::{Measurement, percentile_ms, log_results};
+use crate::reloads::{to_f64, sleep_for};
+use changes::{BAD, GOOD, Impact};
 use clients::Clients;
-use marks::Marks;
+use markers::MarkerRecorder;
 use shop::Shop;
 
 const ROLLOUT: &str = "rollout: {}\n";
@@ -28,28 +28,28 @@ const TOPOLOGIES: [(u8, bool); 2] = [(3, false), (2, true)];
 
 /// Runs the parts whose names contain any comma-separated item of `part`. `scale` maps a full round count to the count
 /// for this run.
-pub(crate) fn measure(scale: impl Fn(u32) -> u32, part: &str) -> Vec<Figure> {
+pub(crate) fn measure(scale: impl Fn(u32) -> u32, part: &str) -> Vec<Measurement> {
     let is_selected = |name: &str| part.split(',').any(|part| name.contains(part));
     let (bad_runs, good_runs, replays) = (scale(3 * BAD.len() as u32), scale(10), scale(4_000));
     let recording_length = Duration::from_secs(scale(1_800).max(400).into());
     let mut results = std::thread::scope(|scope| {
         let parts = [
-            is_selected("bad").then(|| scope.spawn(|| bad(bad_runs))),
+            is_selected("bad").then(|| scope.spawn(|| measure_bad_changes(bad_runs))),
             // Twenty changes are few already, so a quick run keeps them all.
-            is_selected("good").then(|| scope.spawn(|| good(good_runs.max(10)))),
+            is_selected("good").then(|| scope.spawn(|| measure_good_changes(good_runs.max(10)))),
             is_selected("replay").then(|| scope.spawn(|| replay::measure(recording_length, replays))),
         ];
         let parts = parts.into_iter().flatten();
-        Vec::from_iter(parts.flat_map(|part| told(part.join().expect("the benchmark thread does not panic"))))
+        Vec::from_iter(parts.flat_map(|part| log_results(part.join().expect("the benchmark thread does not panic"))))
     });
     if is_selected("waves") || is_selected("cost") {
         let shop = Shop::start(10, "");
         if is_selected("waves") {
-            let _clients = shop.clients(&shop.fleet.numbers());
-            results.extend(told(waves::measure(&shop.fleet)));
+            let _clients = shop.clients(&shop.fleet.node_numbers());
+            results.extend(log_results(waves::measure(&shop.fleet)));
         }
         if is_selected("cost") {
-            results.extend(told(cost::measure(&shop.fleet)));
+            results.extend(log_results(cost::measure(&shop.fleet)));
         }
     }
     results
@@ -62,9 +62,9 @@ fn on_each_topology<T: Send>(measure: impl Fn(&Shop, Clients, usize) -> Vec<T> +
         let shop = Shop::start(nodes, ROLLOUT);
         let clients = match is_pair {
             true => shop.clients(&[shop.fleet.leader()]),
-            false => shop.clients(&shop.fleet.numbers()),
+            false => shop.clients(&shop.fleet.node_numbers()),
         };
-        pass(WARM_UP);
+        sleep_for(WARM_UP);
         eprintln!("lost before the first change: {:?}", clients.take_losses());
         measure(&shop, clients, index)
     };
@@ -77,7 +77,7 @@ fn on_each_topology<T: Send>(measure: impl Fn(&Shop, Clients, usize) -> Vec<T> +
 
 struct BadRun {
     name: String,
-    harm: Harm,
+    impact: Impact,
     /// The command exited with status 1, and clients were served again.
     was_rolled_back: bool,
     /// The longest time that any node ran the spec before its first rollback.
@@ -87,53 +87,53 @@ struct BadRun {
     lost_elsewhere: u64,
 }
 
-fn bad(runs: u32) -> Vec<Figure> {
+fn measure_bad_changes(runs: u32) -> Vec<Measurement> {
     let runs = on_each_topology(|shop, clients, topology| {
-        let markers = Marks::start(&shop.fleet);
-        pass(Duration::from_secs(5));
+        let markers = MarkerRecorder::start(&shop.fleet);
+        sleep_for(Duration::from_secs(5));
         let runs = (0..runs as usize).map(|run| bad_run(shop, &clients, &markers, (run, topology)));
         runs.collect()
     });
     let missed = runs.iter().filter(|run| !run.was_rolled_back);
     let missed: Vec<_> = missed.map(|run| run.name.as_str()).collect();
     let detected_percent = 100.0 * (1.0 - missed.len() as f64 / runs.len() as f64);
-    let exposure = |impacts: &[Harm], percentile| {
-        let runs = runs.iter().filter(|run| impacts.contains(&run.harm));
+    let exposure = |impacts: &[Impact], percentile| {
+        let runs = runs.iter().filter(|run| impacts.contains(&run.impact));
         percentile_ms(&Vec::from_iter(runs.map(|run| run.exposure)), percentile) / 1000.0
     };
-    let total = [Harm::Total, Harm::Direct];
+    let total = [Impact::Total, Impact::Direct];
     let lost = runs.iter().map(|run| run.lost).sum::<u64>();
     let lost_elsewhere = runs.iter().map(|run| run.lost_elsewhere).sum();
     vec![
-        Figure::over("bad changes rolled back", detected_percent, "%", 98.0)
-            .beside(format!("of {}; missed: {missed:?}", runs.len())),
-        Figure::under(
+        Measurement::at_least("bad changes rolled back", detected_percent, "%", 98.0)
+            .with_note(format!("of {}; missed: {missed:?}", runs.len())),
+        Measurement::below(
             "first rollback when all requests fail, p95",
             exposure(&total, 95),
             "s",
             6.0,
         )
-        .beside(format!("median {:.1} s", exposure(&total, 50))),
-        Figure::under(
+        .with_note(format!("median {:.1} s", exposure(&total, 50))),
+        Measurement::below(
             "first rollback when a 2% site loses its route, median",
-            exposure(&[Harm::SmallSite], 50),
+            exposure(&[Impact::SmallSite], 50),
             "s",
             20.0,
         ),
-        Figure::under(
+        Measurement::below(
             "first rollback of all other bad changes, p95",
-            exposure(&[Harm::Partial], 95),
+            exposure(&[Impact::Partial], 95),
             "s",
             10.0,
         ),
-        Figure::plain(
+        Measurement::without_limit(
             "requests lost per bad change, mean",
-            count(lost) / runs.len() as f64,
+            to_f64(lost) / runs.len() as f64,
             "",
         ),
-        Figure::exactly(
+        Measurement::exactly(
             "requests lost on nodes with the old spec",
-            count(lost_elsewhere),
+            to_f64(lost_elsewhere),
             "",
             0.0,
         ),
@@ -143,7 +143,7 @@ fn bad(runs: u32) -> Vec<Figure> {
 fn bad_run(
     shop: &Shop,
     clients: &Clients,
-    markers: &Marks,
+    markers: &MarkerRecorder,
     (run, topology): (usize, usize),
 ) -> BadRun {
     let (fleet, marker) = (&shop.fleet, format!("bad{run}"));
@@ -151,14 +151,14 @@ fn bad_run(
     let original = shop::spec(fleet, &marker);
     assert_ne!(edit(&original), original, "{name} changes nothing");
     let options: &[&str] = match impact {
-        Harm::Direct => &["--yes", "--wait", "3m", "--now", "--rollback-on-failure"],
+        Impact::Direct => &["--yes", "--wait", "3m", "--now", "--rollback-on-failure"],
         _ => &["--yes", "--wait", "3m"],
     };
     let applied = fleet.client().apply(&(edit(&original) + ROLLOUT), options);
     // Requests that the bad spec accepted may take until their timeout to fail.
-    pass(Duration::from_secs(5));
+    sleep_for(Duration::from_secs(5));
     let losses = clients.take_losses();
-    pass(Duration::from_secs(3));
+    sleep_for(Duration::from_secs(3));
     let later = clients.take_losses();
     let was_rolled_back = applied.code == Some(1) && later.is_empty();
     if applied.code != Some(1) {
@@ -167,20 +167,20 @@ fn bad_run(
             .client()
             .apply(&restore, &["--yes", "--now", "--wait", "30s"])
             .expect_code(0);
-        pass(WARM_UP);
+        sleep_for(WARM_UP);
         clients.take_losses();
     }
     let first_run = |number: usize| markers.first_run(number, &marker);
-    let exposures = fleet.numbers().into_iter().filter_map(first_run);
+    let exposures = fleet.node_numbers().into_iter().filter_map(first_run);
     let exposure = exposures.map(|(start, end)| end - start).max();
     let elsewhere = losses
         .iter()
         .filter(|((number, _), _)| first_run(*number).is_none());
     let result = BadRun {
         name: format!("{name} on {} nodes", TOPOLOGIES[topology].0),
-        harm: impact,
+        impact,
         was_rolled_back,
-        exposure: exposure.unwrap_or(applied.took),
+        exposure: exposure.unwrap_or(applied.elapsed),
         lost: losses.values().chain(later.values()).sum(),
         lost_elsewhere: elsewhere.map(|(_, lost)| lost).sum(),
     };
@@ -195,13 +195,13 @@ fn bad_run(
     result
 }
 
-fn good(runs: u32) -> Vec<Figure> {
+fn measure_good_changes(runs: u32) -> Vec<Measurement> {
     let runs = on_each_topology(|shop, clients, topology| {
         let mut clients = Some(clients);
         let run = |run: u32| {
             // The last change is applied to an idle fleet.
             if clients.take_if(|_| run + 1 == runs).is_some() {
-                pass(WARM_UP);
+                sleep_for(WARM_UP);
             }
             let (name, edit) = GOOD[(run as usize + 2 * topology) % GOOD.len()];
             let spec = edit(&shop::spec(&shop.fleet, "old")) + ROLLOUT;
@@ -218,7 +218,7 @@ fn good(runs: u32) -> Vec<Figure> {
             let log_lines = Vec::from_iter(log_lines.chain(applied.stderr.lines().last()));
             eprintln!(
                 "good change, {name}: {:.0?}, lost {losses:?}: {log_lines:?}",
-                applied.took
+                applied.elapsed
             );
             (
                 (applied.code != Some(0)).then_some(name),
@@ -231,19 +231,19 @@ fn good(runs: u32) -> Vec<Figure> {
     let failed: Vec<_> = runs.iter().filter_map(|run| run.0).collect();
     let retried = runs.iter().filter(|run| run.1).count();
     vec![
-        Figure::exactly(
+        Measurement::exactly(
             "good changes that were not promoted",
             failed.len() as f64,
             "",
             0.0,
         )
-        .beside(format!(
+        .with_note(format!(
             "of {}; {retried} retried; failed: {failed:?}",
             runs.len()
         )),
-        Figure::exactly(
+        Measurement::exactly(
             "requests lost during good changes",
-            count(runs.iter().map(|run| run.2).sum()),
+            to_f64(runs.iter().map(|run| run.2).sum()),
             "",
             0.0,
         ),

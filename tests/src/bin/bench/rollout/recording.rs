@@ -14,7 +14,7 @@ use rand::{RngExt as _, SeedableRng as _};
 use tokio::time::{Instant, MissedTickBehavior, interval};
 
 use super::clients::{Clients, Request, SLOTS};
-use crate::change::{newest, runtime};
+use crate::change::{newest_socket, runtime};
 
 const BACKENDS: usize = 50;
 pub(super) const NODES: usize = 3;
@@ -127,21 +127,21 @@ fn traffic() -> impl FnMut(f64, usize, &mut StdRng) -> Option<Request> {
 }
 
 /// Records for `length`. If `HAFLEET_RECORDING` names a file, the recording is kept there and reused, which helps to tune thresholds.
-pub(super) fn obtain(length: Duration) -> Recording {
+pub(super) fn load_or_record(length: Duration) -> Recording {
     let path = std::env::var_os("HAFLEET_RECORDING");
     if let Some(bytes) = path.as_ref().and_then(|path| std::fs::read(path).ok()) {
         return serde_json::from_slice(&bytes).expect("HAFLEET_RECORDING is a recording");
     }
     eprintln!("recording counters for {length:?}");
     let fleet = Fleet::builder().nodes(NODES as u8).start();
-    fleet.apply_everywhere(1, &spec());
-    let _clients = Clients::start(&fleet, &fleet.numbers(), traffic());
+    fleet.apply_and_wait(1, &spec());
+    let _clients = Clients::start(&fleet, &fleet.node_numbers(), traffic());
     let run_dirs = fleet
-        .numbers()
+        .node_numbers()
         .into_iter()
         .map(|number| fleet.node(number).settings().home.join("run"));
     let sockets: Vec<_> = run_dirs
-        .map(|run_dir| RuntimeSocket::new(newest(&run_dir)))
+        .map(|run_dir| RuntimeSocket::new(newest_socket(&run_dir)))
         .collect();
     let recording = runtime().block_on(record(&sockets, length));
     if let Some(path) = path {

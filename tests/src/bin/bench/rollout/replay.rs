@@ -9,18 +9,18 @@ use hafleet_model::spec::{self, RolloutRules};
 use hafleet_model::{NodeId, Revision, Term};
 use hafleet_query::Statistics;
 use hafleet_rollout::{
-    Action, Assessment, Canary, Monitor, Observation, Rules, Sample, Scope, combine,
+    CanaryAction, Assessment, Canary, Monitor, Observation, AnalysisRules, Sample, Scope, combine,
 };
 use rand::rngs::StdRng;
 use rand::{RngExt as _, SeedableRng as _};
 
 use super::recording::{self, NODES};
-use crate::figure::Figure;
+use crate::measurement::Measurement;
 
 /// The minimum and maximum seconds of history before a replay.
 const HISTORY: (usize, usize) = (60, 600);
 /// The seconds of the recording that are reserved for the replay itself.
-const LONGEST: usize = 300;
+const MAX_REPLAY_SECS: usize = 300;
 /// The agents' sampling interval in seconds while nothing changes.
 const IDLE_INTERVAL: usize = 5;
 
@@ -37,9 +37,9 @@ struct Outcome {
     failure: Option<String>,
 }
 
-pub(super) fn measure(length: Duration, replays: u32) -> Vec<Figure> {
+pub(super) fn measure(length: Duration, replays: u32) -> Vec<Measurement> {
     let parse = |page: &String| Sample::parse(&Statistics::parse(page).expect("statistics"), 1);
-    let recording = recording::obtain(length).into_iter();
+    let recording = recording::load_or_record(length).into_iter();
     let samples = recording.map(|(at, pages)| (at, pages.iter().map(parse).collect()));
     let (text, load) = (recording::spec(), |text: &str| {
         spec::load(text).expect("a valid spec").spec
@@ -68,14 +68,14 @@ pub(super) fn measure(length: Duration, replays: u32) -> Vec<Figure> {
     let retried = outcomes.iter().filter(|outcome| outcome.was_retried).count();
     let basis = format!("of {replays}, over {} s of counters", replay.samples.len());
     vec![
-        Figure::under(
+        Measurement::below(
             "replayed good changes that failed",
             percent(failures.len()),
             "%",
             0.5,
         )
-        .beside(basis),
-        Figure::under(
+        .with_note(basis),
+        Measurement::below(
             "replayed good changes that were retried",
             percent(retried),
             "%",
@@ -88,13 +88,13 @@ impl Replay {
     /// Replays one rollout from a random moment. Half of them have no peers and no traffic in the last wave, like an active/passive pair.
     fn run(&self, seed: u64) -> Outcome {
         let mut rng = StdRng::seed_from_u64(seed);
-        let start = rng.random_range(HISTORY.0..self.samples.len() - LONGEST);
+        let start = rng.random_range(HISTORY.0..self.samples.len() - MAX_REPLAY_SECS);
         let (node, has_peers) = (rng.random_range(0..NODES), rng.random_bool(0.5));
         let scope = &self.scopes[rng.random_range(0..self.scopes.len())];
         let defaults = RolloutRules::default();
-        let rules = Rules {
-            settle: defaults.settle.duration(),
-            patience: defaults.patience.duration(),
+        let rules = AnalysisRules {
+            min_duration: defaults.settle.duration(),
+            timeout: defaults.patience.duration(),
             stop_at: defaults.stop_at,
             accepted: BTreeSet::new(),
         };
@@ -114,12 +114,12 @@ impl Replay {
                 })
                 .collect();
             match canary.observe(*now, observations) {
-                Some(Action::Fail(reason)) => {
+                Some(CanaryAction::Fail(reason)) => {
                     outcome.failure = Some(format!("at {start} s: {reason}"));
                     break;
                 }
                 Some(action) => {
-                    (outcome.was_retried, is_candidate) = (true, action == Action::Retry);
+                    (outcome.was_retried, is_candidate) = (true, action == CanaryAction::Retry);
                 }
                 None if matches!(canary.progress(*now).assessment, Assessment::Done(_)) => {
                     outcome.failure = has_peers

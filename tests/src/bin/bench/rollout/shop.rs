@@ -3,9 +3,9 @@
 use std::fmt::Write as _;
 use std::process::{Child, Command, Stdio};
 
-use hafleet_identity::WebTrust;
-use hafleet_tests::certificate::Certificate;
-use hafleet_tests::fleet::PATIENCE;
+use hafleet_identity::ExternalTrust;
+use hafleet_tests::certificate::TestCertificate;
+use hafleet_tests::fleet::FLEET_TIMEOUT;
 use hafleet_tests::{Fleet, wait_until};
 use rand::RngExt as _;
 
@@ -20,8 +20,8 @@ const TCP_PORT: u16 = 8082;
 /// The number of servers per service.
 pub(super) const SERVERS: u16 = 8;
 /// Each server's `maxconn`. It limits a single server to 20 requests per second from each load balancer.
-const CONNECTIONS: u16 = 2;
-const THINKS: u32 = 100;
+const SERVER_MAXCONN: u16 = 2;
+const SERVER_DELAY_MS: u32 = 100;
 
 /// The load balancers' ports for plain HTTP, for TLS, and for the marker that identifies their current spec.
 pub(super) const PORTS: [u16; 3] = [8080, 8443, 8081];
@@ -40,11 +40,11 @@ impl Drop for Application {
 
 impl Application {
     /// Starts all servers in the outside namespace. The first service's servers use TLS.
-    fn start(fleet: &Fleet, certificate: &Certificate) -> Self {
+    fn start(fleet: &Fleet, certificate: &TestCertificate) -> Self {
         let address = fleet.outside_address();
         let pem = fleet.scratch().file("application.pem", &certificate.pem());
         let delay_script = format!(
-            "core.register_action('think', {{'http-req'}}, function() core.msleep({THINKS}) end)\n"
+            "core.register_action('think', {{'http-req'}}, function() core.msleep({SERVER_DELAY_MS}) end)\n"
         );
         let delay_script = fleet.scratch().file("think.lua", &delay_script);
         let mut text = format!(
@@ -78,7 +78,7 @@ impl Application {
             let connected = fleet.outside().run(|| std::net::TcpStream::connect(server));
             connected.is_ok()
         };
-        wait_until("the application listens", PATIENCE, is_listening);
+        wait_until("the application listens", FLEET_TIMEOUT, is_listening);
         application
     }
 }
@@ -141,7 +141,7 @@ backends:
         for server in 0..SERVERS {
             let port = port(service, server);
             line(format!(
-                "      - {{name: a{server}, address: {address}, port: {port}, maxconn: {CONNECTIONS}{tls}}}"
+                "      - {{name: a{server}, address: {address}, port: {port}, maxconn: {SERVER_MAXCONN}{tls}}}"
             ));
         }
     }
@@ -151,7 +151,7 @@ backends:
 /// A fleet that serves the shop.
 pub(super) struct Shop {
     _application: Application,
-    trust: WebTrust,
+    trust: ExternalTrust,
     pub(super) fleet: Fleet,
 }
 
@@ -161,19 +161,19 @@ impl Shop {
         let fleet = Fleet::builder().nodes(nodes).start();
         let certificate = |name: &str| {
             let directory = fleet.scratch().directory(name);
-            Certificate::make(directory, name, "ec:prime256v1")
+            TestCertificate::generate(directory, name, "ec:prime256v1")
         };
         let (shop_certificate, other_certificate) = (certificate(NAME), certificate("other.test"));
         for (name, certificate) in [("shop.pem", &shop_certificate), ("other.pem", &other_certificate)] {
-            let files = ["cert.pem", "chain.pem", "key.pem"].map(|file| certificate.file(file));
+            let files = ["cert.pem", "chain.pem", "key.pem"].map(|file| certificate.path(file));
             let arguments = ["certificate", "put", name, &files[0], &files[1], &files[2]];
             fleet.client().run(&arguments).expect_code(0);
         }
         let application = Application::start(&fleet, &shop_certificate);
-        fleet.apply_everywhere(1, &(spec(&fleet, "old") + rollout));
+        fleet.apply_and_wait(1, &(spec(&fleet, "old") + rollout));
         Self {
             _application: application,
-            trust: WebTrust::load(Some(shop_certificate.file("chain.pem").as_ref())).expect("the test CA loads"),
+            trust: ExternalTrust::load(Some(shop_certificate.path("chain.pem").as_ref())).expect("the test CA loads"),
             fleet,
         }
     }

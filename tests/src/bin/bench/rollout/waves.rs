@@ -5,33 +5,33 @@ use std::time::{Duration, Instant};
 use hafleet_api::v1;
 use hafleet_tests::Fleet;
 
-use super::marks::Marks;
+use super::markers::MarkerRecorder;
 use super::shop::spec;
-use crate::figure::Figure;
-use crate::reloads::{count, pass};
+use crate::measurement::Measurement;
+use crate::reloads::{to_f64, sleep_for};
 
-const SETTLE: u32 = 30;
+const SETTLE_SECS: u32 = 30;
 /// The waves are one node, 25% and 100%.
 const WAVES: u32 = 3;
 
-pub(super) fn measure(fleet: &Fleet) -> Vec<Figure> {
+pub(super) fn measure(fleet: &Fleet) -> Vec<Measurement> {
     let spec_with_waves = |marker: &str| {
-        let rules = format!("rollout: {{waves: [1, 25%, 100%], settle: {SETTLE}s}}\n");
+        let rules = format!("rollout: {{waves: [1, 25%, 100%], settle: {SETTLE_SECS}s}}\n");
         spec(fleet, marker) + &rules
     };
     let direct_apply = fleet
         .client()
         .apply(&spec_with_waves("before"), &["--now", "--wait", "30s"]);
     direct_apply.expect_code(0);
-    eprintln!("a good change in {WAVES} waves of {SETTLE} s");
-    let markers = Marks::start(fleet);
-    pass(Duration::from_secs(10));
-    let (start, override_writes) = (Instant::now(), writes(fleet));
+    eprintln!("a good change in {WAVES} waves of {SETTLE_SECS} s");
+    let markers = MarkerRecorder::start(fleet);
+    sleep_for(Duration::from_secs(10));
+    let (start, override_writes) = (Instant::now(), overrides_sequence(fleet));
     let applied = fleet.client().apply(&spec_with_waves("after"), &["--wait", "5m"]);
     applied.expect_code(0);
-    let override_writes = writes(fleet) - override_writes;
+    let override_writes = overrides_sequence(fleet) - override_writes;
     let first_runs = fleet
-        .numbers()
+        .node_numbers()
         .into_iter()
         .map(|number| markers.first_run(number, "after"));
     let last_node_secs = first_runs.map(|run| run.map_or(f64::INFINITY, |(first, _)| (first - start).as_secs_f64()));
@@ -41,20 +41,20 @@ pub(super) fn measure(fleet: &Fleet) -> Vec<Figure> {
         .client()
         .apply(&spec(fleet, "end"), &["--now", "--wait", "30s"]);
     direct_apply.expect_code(0);
-    let (limit, write_limit) = (f64::from(2 * SETTLE + 5), f64::from(WAVES + 1));
+    let (limit, write_limit) = (f64::from(2 * SETTLE_SECS + 5), f64::from(WAVES + 1));
     vec![
-        Figure::under(
+        Measurement::below(
             "good change on all nodes, in waves",
             last_node_secs,
             "s",
             limit,
         ),
-        Figure::under("override writes per rollout", count(override_writes), "", write_limit),
+        Measurement::below("override writes per rollout", to_f64(override_writes), "", write_limit),
     ]
 }
 
 /// Returns the number of writes to the overrides in the current term.
-fn writes(fleet: &Fleet) -> u64 {
+fn overrides_sequence(fleet: &Fleet) -> u64 {
     let overrides = fleet.client().run(&["overrides", "--output", "json"]);
     let overrides: v1::ListOverridesResponse = overrides.expect_code(0).json();
     let revision = overrides.revision.unwrap_or_default().revision;

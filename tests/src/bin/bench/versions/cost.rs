@@ -3,32 +3,32 @@
 use std::env;
 
 use hafleet_tests::Fleet;
-use hafleet_tests::fleet::Builder;
+use hafleet_tests::fleet::FleetBuilder;
 
-use crate::change::{one_by_one, spec};
-use crate::figure::Figure;
-use crate::reloads::count;
+use crate::change::{add_server_latency, spec};
+use crate::measurement::Measurement;
+use crate::reloads::to_f64;
 
 /// Server counts, each with its limits in milliseconds and megabytes.
 const SIZES: [(usize, f64, f64); 2] = [(1_000, 4.5, 25.0), (10_000, 14.0, 50.0)];
 
-pub(super) fn measure(rounds: u32) -> Vec<Figure> {
+pub(super) fn measure(rounds: u32) -> Vec<Measurement> {
     let mut results = Vec::new();
     for (servers, time_limit, memory_limit) in SIZES {
-        let measure_with = |fleet: Builder| {
+        let measure_with = |fleet: FleetBuilder| {
             let fleet = fleet.nodes(1).start();
-            fleet.apply_everywhere(1, &spec(&fleet, servers, 0));
-            let time = one_by_one(&fleet, &format!("{servers} servers"), rounds, time_limit);
-            let memory = count(fleet.node(1).agent_process().resident_bytes()) / 1e6;
+            fleet.apply_and_wait(1, &spec(&fleet, servers, 0));
+            let time = add_server_latency(&fleet, &format!("{servers} servers"), rounds, time_limit);
+            let memory = to_f64(fleet.node(1).agent_process().resident_bytes()) / 1e6;
             let name = format!("{servers} servers: agent memory after adding {rounds}");
-            [time, Figure::under(&name, memory, "MB", memory_limit)]
+            [time, Measurement::below(&name, memory, "MB", memory_limit)]
         };
         let current = measure_with(Fleet::builder());
         let baseline = env::var_os("BASELINE").map(|program| {
             let fleet = Fleet::builder();
-            let measured = measure_with(fleet.settings(move |settings| settings.program = (&program).into()));
+            let measured = measure_with(fleet.settings(move |settings| settings.binary = (&program).into()));
             measured
-                .map(|result| Figure::plain(&format!("{} with BASELINE", result.name), result.value, result.unit))
+                .map(|result| Measurement::without_limit(&format!("{} with BASELINE", result.name), result.value, result.unit))
         });
         results.extend(current.into_iter().chain(baseline.into_iter().flatten()));
     }

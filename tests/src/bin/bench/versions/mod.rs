@@ -11,56 +11,56 @@ use hafleet_haproxy::RuntimeSocket;
 use hafleet_haproxy::runtime::Command;
 use hafleet_tests::Fleet;
 
-use crate::change::{self, Caller, newest, runtime};
-use crate::figure::{Figure, told};
-use crate::reloads::pass;
+use crate::change::{self, ApiClient, newest_socket, runtime};
+use crate::measurement::{Measurement, log_results};
+use crate::reloads::sleep_for;
 
 /// The path at which `make haproxy-versions` installs HAProxy 3.4.
-const PROGRAM: &str = ".tools/haproxy/3.4/bin/haproxy";
-const LIMIT: Duration = Duration::from_secs(60);
+const HAPROXY_BINARY: &str = ".tools/haproxy/3.4/bin/haproxy";
+const CHANGE_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Runs the parts whose names contain `part`. `scale` maps a full round count to the count for this run.
-pub(crate) fn measure(scale: impl Fn(u32) -> u32, part: &str) -> Vec<Figure> {
-    let Ok(program) = PathBuf::from(PROGRAM).canonicalize() else {
+pub(crate) fn measure(scale: impl Fn(u32) -> u32, part: &str) -> Vec<Measurement> {
+    let Ok(program) = PathBuf::from(HAPROXY_BINARY).canonicalize() else {
         let reason = "HAProxy 3.4 is missing; run `make haproxy-versions`";
-        return vec![Figure::missing("add a service with HAProxy 3.4", "ms", reason)];
+        return vec![Measurement::missing("add a service with HAProxy 3.4", "ms", reason)];
     };
-    let parts: [(&str, &dyn Fn() -> Vec<Figure>); 4] = [
+    let parts: [(&str, &dyn Fn() -> Vec<Measurement>); 4] = [
         ("services", &|| services::measure(&program, &scale)),
         ("day", &|| day::measure(&program)),
-        ("growth", &|| vec![many_more_servers()]),
+        ("growth", &|| vec![growth_time()]),
         ("cost", &|| cost::measure(scale(200))),
     ];
     let selected = parts.into_iter().filter(|(name, _)| name.contains(part));
-    selected.flat_map(|(_, measure)| told(measure())).collect()
+    selected.flat_map(|(_, measure)| log_results(measure())).collect()
 }
 
 /// Starts a single-node fleet that runs the HAProxy binary at `program`.
-fn fleet(program: &std::path::Path) -> Fleet {
+fn start_fleet(program: &std::path::Path) -> Fleet {
     let line = format!("binary = {program:?}");
     let fleet = Fleet::builder().nodes(1);
-    let fleet = fleet.settings(move |settings| settings.haproxy.push(line.clone()));
+    let fleet = fleet.settings(move |settings| settings.haproxy_lines.push(line.clone()));
     fleet.start()
 }
 
 /// Measures the time from applying 50,000 more servers until HAProxy has the last one.
-fn many_more_servers() -> Figure {
+fn growth_time() -> Measurement {
     let fleet = Fleet::builder().nodes(1).start();
-    fleet.apply_everywhere(1, &change::spec(&fleet, 10_000, 0));
+    fleet.apply_and_wait(1, &change::spec(&fleet, 10_000, 0));
     let text = change::spec(&fleet, 60_000, 0);
     let run_dir = fleet.node(1).settings().home.join("run");
     let command = Command::new(&["get", "weight", "big/s59999"]).expect("the command is valid");
-    let mut api = Caller::new(&fleet);
+    let mut api = ApiClient::new(&fleet);
     let started = Instant::now();
     api.apply(text);
     let has_last_server = || {
-        let response = runtime().block_on(RuntimeSocket::new(newest(&run_dir)).ask(&command));
+        let response = runtime().block_on(RuntimeSocket::new(newest_socket(&run_dir)).query(&command));
         response.is_ok_and(|response| response.contains("initial"))
     };
     while !has_last_server() {
-        assert!(started.elapsed() < LIMIT, "timed out waiting for the servers");
-        pass(Duration::from_millis(5));
+        assert!(started.elapsed() < CHANGE_TIMEOUT, "timed out waiting for the servers");
+        sleep_for(Duration::from_millis(5));
     }
     let name = "grow from 10,000 to 60,000 servers in one apply";
-    Figure::under(name, started.elapsed().as_secs_f64(), "s", 5.0)
+    Measurement::below(name, started.elapsed().as_secs_f64(), "s", 5.0)
 }

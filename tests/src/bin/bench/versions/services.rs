@@ -6,29 +6,29 @@ use std::path::Path;
 use std::time::{Duration, Instant};
 
 use hafleet_tests::Fleet;
-use hafleet_tests::request::Kept;
+use hafleet_tests::request::KeepAliveConnection;
 
-use super::LIMIT;
-use crate::change::{self, Caller};
-use crate::figure::{Figure, percentile_ms, progress};
-use crate::reloads::{Reloads, count, pass};
+use super::CHANGE_TIMEOUT;
+use crate::change::{self, ApiClient};
+use crate::measurement::{Measurement, percentile_ms, progress};
+use crate::reloads::{ReloadCounter, to_f64, sleep_for};
 
 /// Requests per second while services are added.
 const RATE: u32 = 1_500;
 /// The duration of each latency measurement.
-const WATCHED: Duration = Duration::from_secs(10);
+const LOAD_DURATION: Duration = Duration::from_secs(10);
 /// The number of latency comparisons, of which the median is reported.
 const RUNS: u32 = 5;
 
-pub(super) fn measure(program: &Path, scale: impl Fn(u32) -> u32) -> Vec<Figure> {
+pub(super) fn measure(program: &Path, scale: impl Fn(u32) -> u32) -> Vec<Measurement> {
     let mut results = Vec::new();
     for (backends, percent, limit) in [(10, 50, 20.0), (1_000, 99, 80.0)] {
-        let fleet = super::fleet(program);
-        let mut api = Caller::new(&fleet);
-        fleet.apply_everywhere(1, &spec(&fleet, backends, 0..0));
+        let fleet = super::start_fleet(program);
+        let mut api = ApiClient::new(&fleet);
+        fleet.apply_and_wait(1, &spec(&fleet, backends, 0..0));
         let times: Vec<_> = (1..=scale(100))
             .map(|number| {
-                let elapsed = first_answer(&fleet, &mut api, backends, 1..number + 1);
+                let elapsed = time_first_response(&fleet, &mut api, backends, 1..number + 1);
                 progress("add a service", number, scale(100), "served");
                 elapsed
             })
@@ -40,11 +40,11 @@ pub(super) fn measure(program: &Path, scale: impl Fn(u32) -> u32) -> Vec<Figure>
             percentile_ms(&times, 50),
             percentile_ms(&times, 99)
         );
-        let result = Figure::under(&name, percentile_ms(&times, percent), "ms", limit);
-        results.push(result.beside(note));
+        let result = Measurement::below(&name, percentile_ms(&times, percent), "ms", limit);
+        results.push(result.with_note(note));
         results.push(match backends {
-            10 => return_and_go(&fleet, &mut api, scale(100)),
-            _ => noticed(&fleet, &mut api, backends),
+            10 => service_churn(&fleet, &mut api, scale(100)),
+            _ => added_latency(&fleet, &mut api, backends),
         });
     }
     results
@@ -91,45 +91,45 @@ fn spec(fleet: &Fleet, backends: u32, new: Range<u32>) -> String {
 }
 
 /// Applies a spec with the `new` services, and returns the time until the last one responds.
-fn first_answer(fleet: &Fleet, api: &mut Caller, backends: u32, new: Range<u32>) -> Duration {
+fn time_first_response(fleet: &Fleet, api: &mut ApiClient, backends: u32, new: Range<u32>) -> Duration {
     let path = format!("/new{}/", new.end - 1);
     let text = spec(fleet, backends, new);
     let started = Instant::now();
     api.apply(text);
     let probe = || {
-        let mut connection = Kept::open(fleet.outside(), fleet.node(1).traffic()).ok()?;
-        let response = connection.ask(&path).ok()?;
+        let mut connection = KeepAliveConnection::open(fleet.outside(), fleet.node(1).traffic_address()).ok()?;
+        let response = connection.get(&path).ok()?;
         response.header("x-from").is_none().then_some(())
     };
     while probe().is_none() {
-        assert!(started.elapsed() < LIMIT, "timed out waiting for a response at {path}");
-        change::pause();
+        assert!(started.elapsed() < CHANGE_TIMEOUT, "timed out waiting for a response at {path}");
+        change::sleep_briefly();
     }
     started.elapsed()
 }
 
 /// Adds and removes services under load, and checks for failed requests, reloads and memory growth.
-fn return_and_go(fleet: &Fleet, api: &mut Caller, rounds: u32) -> Figure {
+fn service_churn(fleet: &Fleet, api: &mut ApiClient, rounds: u32) -> Measurement {
     let base_spec = spec(fleet, 10, 0..0);
     api.apply(base_spec.clone());
-    let load = change::start(fleet, RATE);
-    pass(Duration::from_secs(2));
-    let mut reloads = Reloads::count(fleet);
-    let memory = || count(fleet.node(1).haproxy().resident_bytes());
+    let load = change::start_load(fleet, RATE);
+    sleep_for(Duration::from_secs(2));
+    let mut reloads = ReloadCounter::start(fleet);
+    let memory = || to_f64(fleet.node(1).haproxy().resident_bytes());
     let before = memory();
     for number in 1..=rounds {
-        first_answer(fleet, api, 10, number..number + 1);
+        time_first_response(fleet, api, 10, number..number + 1);
         api.apply(base_spec.clone());
-        reloads.look(fleet);
+        reloads.poll(fleet);
         progress("add and remove a service", number, rounds, "done");
     }
     let growth_percent = (memory() / before - 1.0) * 100.0;
     let outcome = load.stop();
     let name = format!("{rounds} services added and removed: failed requests");
-    let result = Figure::exactly(&name, count(outcome.failed()), "requests", 0.0);
-    Figure {
-        ok: result.ok && reloads.number() == 0 && growth_percent < 5.0,
-        ..result.beside(format!(
+    let result = Measurement::exactly(&name, to_f64(outcome.failed()), "requests", 0.0);
+    Measurement {
+        ok: result.ok && reloads.total() == 0 && growth_percent < 5.0,
+        ..result.with_note(format!(
             "of {}; {reloads} (must be 0); HAProxy's memory {growth_percent:+.1} % (must be < 5)",
             outcome.sent
         ))
@@ -137,17 +137,17 @@ fn return_and_go(fleet: &Fleet, api: &mut Caller, rounds: u32) -> Figure {
 }
 
 /// Measures the p99.9 request latency that one new service per second adds, as the median of [`RUNS`] runs.
-fn noticed(fleet: &Fleet, api: &mut Caller, backends: u32) -> Figure {
+fn added_latency(fleet: &Fleet, api: &mut ApiClient, backends: u32) -> Measurement {
     let mut number = 2_000;
     let mut tail_latency = |has_changes: bool| {
-        let load = change::start(fleet, RATE);
+        let load = change::start_load(fleet, RATE);
         let started = Instant::now();
-        while started.elapsed() < WATCHED {
+        while started.elapsed() < LOAD_DURATION {
             if has_changes {
                 number += 1;
                 api.apply(spec(fleet, backends, 2_000..number));
             }
-            pass(Duration::from_secs(1));
+            sleep_for(Duration::from_secs(1));
         }
         load.stop().percentile(99.9).as_secs_f64() * 1e3
     };
@@ -160,5 +160,5 @@ fn noticed(fleet: &Fleet, api: &mut Caller, backends: u32) -> Figure {
     added.sort_by(f64::total_cmp);
     let name = format!("added request latency at one new service per second, {backends} backends, p99.9");
     let note = format!("median of {added:.1?} ms");
-    Figure::under(&name, added[added.len() / 2], "ms", 5.0).beside(note)
+    Measurement::below(&name, added[added.len() / 2], "ms", 5.0).with_note(note)
 }

@@ -1,0 +1,169 @@
+//! The HTTPS transport to ACME CAs, with a timeout, a response size limit and proxy support.
+
+use std::error::Error;
+use std::sync::Arc;
+use std::time::Duration;
+
+use bytes::Bytes;
+use hafleet_identity::ExternalTrust;
+use http::header::{CONTENT_TYPE, HeaderMap, HeaderValue, RETRY_AFTER, USER_AGENT};
+use http::{Request, Response, Uri};
+use http_body_util::{BodyExt as _, Full, Limited};
+use hyper_rustls::{HttpsConnector, HttpsConnectorBuilder};
+use hyper_util::client::legacy::Client;
+use hyper_util::client::legacy::connect::HttpConnector;
+use hyper_util::client::legacy::connect::proxy::Tunnel;
+use hyper_util::client::proxy::matcher::Matcher;
+use hyper_util::rt::TokioExecutor;
+use jiff::{SignedDuration, Timestamp};
+use parking_lot::Mutex;
+
+use crate::error::{AcmeError, AcmeErrorKind};
+
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(30);
+/// A certificate with its chain, the largest expected response, is about 8,000 bytes.
+const MAX_RESPONSE_BYTES: usize = 1024 * 1024;
+/// The CA may already have closed connections that have been idle for longer.
+const POOL_IDLE_TIMEOUT: Duration = Duration::from_secs(10);
+const USER_AGENT_VALUE: &str = concat!("hafleet/", env!("CARGO_PKG_VERSION"));
+
+type Body = Full<Bytes>;
+
+/// An HTTPS client for one CA. Cheap to clone.
+#[derive(Clone)]
+pub(crate) struct Transport {
+    client: HttpsClient,
+    /// The `Retry-After` time of the last error response.
+    retry_after: Arc<Mutex<Option<Timestamp>>>,
+}
+
+#[derive(Clone)]
+enum HttpsClient {
+    Direct(Client<HttpsConnector<HttpConnector>, Body>),
+    Proxied(Client<HttpsConnector<Tunnel<HttpConnector>>, Body>),
+}
+
+impl Transport {
+    /// Creates a client for `directory` that verifies certificates with `trust` and uses the environment's proxy, if
+    /// any.
+    pub(crate) fn new(directory: &Uri, trust: &ExternalTrust) -> Self {
+        let mut tcp_connector = HttpConnector::new();
+        tcp_connector.enforce_http(false);
+        tcp_connector.set_connect_timeout(Some(REQUEST_TIMEOUT / 3));
+        let tls_builder = || {
+            let builder = HttpsConnectorBuilder::new().with_tls_config(trust.config());
+            builder.https_only().enable_http1()
+        };
+        let mut builder = Client::builder(TokioExecutor::new());
+        builder.pool_idle_timeout(POOL_IDLE_TIMEOUT);
+        let https_client = match Matcher::from_env().intercept(directory) {
+            None => HttpsClient::Direct(builder.build(tls_builder().wrap_connector(tcp_connector))),
+            Some(proxy) => {
+                let mut tunnel = Tunnel::new(proxy.uri().clone(), tcp_connector);
+                if let Some(credentials) = proxy.basic_auth() {
+                    tunnel = tunnel.with_auth(credentials.clone());
+                }
+                HttpsClient::Proxied(builder.build(tls_builder().wrap_connector(tunnel)))
+            }
+        };
+        Self {
+            client: https_client,
+            retry_after: Arc::default(),
+        }
+    }
+
+    /// Returns and clears the `Retry-After` time of the last error response.
+    pub(crate) fn take_retry_after(&self) -> Option<Timestamp> {
+        self.retry_after.lock().take()
+    }
+
+    /// Fetches `uri`, and returns the headers and body of a successful response.
+    pub(crate) async fn get(&self, uri: &str) -> Result<(HeaderMap, Bytes), AcmeError> {
+        let invalid_uri = |error: http::Error| AcmeError::new(AcmeErrorKind::Local, format!("{uri:?}: {error}"));
+        let request = Request::get(uri).body(Bytes::new()).map_err(invalid_uri)?;
+        let (parts, body) = self.send(request).await?.into_parts();
+        match parts.status.is_success() {
+            true => Ok((parts.headers, body)),
+            false => {
+                let message = format!("the CA responded with {}", parts.status);
+                Err(AcmeError::new(AcmeErrorKind::Unreachable, message))
+            }
+        }
+    }
+
+    /// Sends `request`. An error response is returned as `Ok` if it is JSON, so that the caller can parse the problem
+    /// document.
+    pub(crate) async fn send(&self, request: Request<Bytes>) -> Result<Response<Bytes>, AcmeError> {
+        let mut request = request.map(Full::new);
+        let headers = request.headers_mut();
+        headers.insert(USER_AGENT, HeaderValue::from_static(USER_AGENT_VALUE));
+        let host = request.uri().authority().map_or("", |host| host.as_str());
+        let host = host.to_owned();
+        let unreachable =
+            |message: &str| AcmeError::new(AcmeErrorKind::Unreachable, format!("{host}: {message}"));
+        let exchange = async {
+            let response = match &self.client {
+                HttpsClient::Direct(client) => client.request(request),
+                HttpsClient::Proxied(client) => client.request(request),
+            };
+            let response = response.await;
+            let response = response.map_err(|error| unreachable(&root_cause(&error)))?;
+            let (parts, body) = response.into_parts();
+            let body = Limited::new(body, MAX_RESPONSE_BYTES).collect().await;
+            let body = body.map_err(|error| unreachable(&error.to_string()))?;
+            Ok::<_, AcmeError>((parts, body.to_bytes()))
+        };
+        let exchange = tokio::time::timeout(REQUEST_TIMEOUT, exchange).await;
+        let (parts, body) = exchange.map_err(|_| unreachable("request timed out"))??;
+        if !parts.status.is_success() {
+            let retry_after = parse_retry_after(&parts.headers, Timestamp::now());
+            *self.retry_after.lock() = retry_after;
+            // ACME problem documents are JSON. Other error pages come from a proxy in front of the CA.
+            let content_type = parts.headers.get(CONTENT_TYPE);
+            let content_type = content_type.and_then(|content_type| content_type.to_str().ok()).unwrap_or_default();
+            let is_json = content_type.contains("json");
+            if !is_json {
+                return Err(AcmeError {
+                    retry_after,
+                    ..unreachable(&format!("responded with {}", parts.status))
+                });
+            }
+        }
+        Ok(Response::from_parts(parts, body))
+    }
+}
+
+/// Returns the message of the root cause. The client's own message only names the stage that failed.
+fn root_cause(error: &(dyn Error + 'static)) -> String {
+    let causes = std::iter::successors(Some(error), |error| (*error).source());
+    causes.last().map(ToString::to_string).unwrap_or_default()
+}
+
+/// Parses the `Retry-After` header (RFC 9110, section 10.2.3).
+pub(crate) fn parse_retry_after(headers: &HeaderMap, now: Timestamp) -> Option<Timestamp> {
+    let text = headers.get(RETRY_AFTER)?.to_str().ok()?.trim();
+    match text.parse() {
+        Ok(seconds) => now.checked_add(SignedDuration::from_secs(seconds)).ok(),
+        Err(_) => jiff::fmt::rfc2822::parse(text)
+            .ok()
+            .map(|at| at.timestamp()),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn retry_after_accepts_seconds_and_dates() {
+        let now = Timestamp::UNIX_EPOCH;
+        let parse = |text: &'static str| {
+            let headers = [(RETRY_AFTER, HeaderValue::from_static(text))];
+            let at = parse_retry_after(&headers.into_iter().collect(), now);
+            at.map(Timestamp::as_second)
+        };
+        assert_eq!(parse("120"), Some(120));
+        assert_eq!(parse("Thu, 01 Jan 1970 00:10:00 GMT"), Some(600));
+        assert_eq!((parse("soon"), parse("-9223372036854775808")), (None, None));
+    }
+}

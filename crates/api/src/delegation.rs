@@ -1,0 +1,63 @@
+//! Calls on behalf of a user. The forwarding agent attaches the user's certificate, and the receiving agent verifies
+//! it.
+
+use std::sync::Arc;
+
+use hafleet_identity::{Caller, Principal};
+use http::HeaderMap;
+use tonic::Request;
+use tonic::metadata::{AsciiMetadataValue, BinaryMetadataValue};
+
+/// The metadata key for the user's certificate (DER). It is accepted only from nodes, and only if the certificate is
+/// valid.
+pub const ON_BEHALF_OF_BIN: &str = "hafleet-on-behalf-of-bin";
+/// The metadata key for the user's name, which older agents rely on.
+pub const ON_BEHALF_OF: &str = "hafleet-on-behalf-of";
+/// The metadata key for the user's address.
+pub const CALLER_ADDRESS: &str = "hafleet-caller-address";
+
+tokio::task_local! {
+    /// The caller on whose behalf this task runs.
+    static CALLER: Arc<Caller>;
+}
+
+/// Runs `work` on behalf of `caller`.
+///
+/// The caller is task-local because forwarding happens deep in the call stack. Spawned tasks do not inherit the caller;
+/// their calls run with the node's own, limited rights.
+pub async fn on_behalf_of<T>(caller: Caller, work: impl Future<Output = T>) -> T {
+    CALLER.scope(Arc::new(caller), work).await
+}
+
+/// Returns the caller on whose behalf this task runs, if any.
+pub(crate) fn current_caller() -> Option<Arc<Caller>> {
+    CALLER.try_with(Arc::clone).ok()
+}
+
+/// Returns the headers that identify the current caller in a forwarded request.
+pub(crate) fn headers() -> HeaderMap {
+    let mut request = Request::new(());
+    attach_caller(&mut request);
+    request.into_parts().0.into_headers()
+}
+
+/// Adds the current caller's certificate, name and address to `request`, if the caller is a user.
+pub fn attach_caller<T>(request: &mut Request<T>) {
+    let Some(caller) = current_caller() else {
+        return;
+    };
+    if !matches!(caller.identity.principal, Principal::User { .. }) {
+        return;
+    }
+    let metadata = request.metadata_mut();
+    let certificate = BinaryMetadataValue::from_bytes(caller.certificate.as_ref());
+    metadata.insert_bin(ON_BEHALF_OF_BIN, certificate);
+    let name = AsciiMetadataValue::try_from(caller.identity.principal.to_string());
+    let address = AsciiMetadataValue::try_from(caller.remote.to_string());
+    for (key, value) in [(ON_BEHALF_OF, name), (CALLER_ADDRESS, address)] {
+        // The conversion cannot fail, because names and addresses are ASCII.
+        if let Ok(value) = value {
+            metadata.insert(key, value);
+        }
+    }
+}

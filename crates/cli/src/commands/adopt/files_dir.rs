@@ -1,0 +1,81 @@
+//! Chooses the directory for the maps and certificates that hafleet writes, if HAProxy cannot read the agent's data
+//! directory.
+
+use std::fs;
+use std::path::{Path, PathBuf};
+
+use anyhow::Context as _;
+use hafleet_haproxy::instances::HaproxyInstance;
+use hafleet_kit::file;
+
+use super::inspection::HAPROXY_HOME;
+
+/// The location of hafleet's files for an HAProxy that is unprivileged, confined by SELinux or in a container.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub(super) struct FilesDir {
+    /// The directory as HAProxy sees it, or `None` to use the agent's data directory.
+    pub(super) path: Option<PathBuf>,
+    /// A symlink to create on the host, and its target, so that the container's paths also resolve on the host.
+    pub(super) link: Option<(PathBuf, PathBuf)>,
+    /// The UID that owns the directory.
+    owner: u32,
+}
+
+impl FilesDir {
+    pub(super) fn choose(serving: &HaproxyInstance, blockers: &mut Vec<String>) -> Self {
+        let owner = serving.user;
+        let Some(container) = &serving.container else {
+            // SELinux lets HAProxy read files with the label of its home directory, which new files there inherit.
+            let has_selinux = Path::new("/sys/fs/selinux/enforce").exists();
+            let files = (owner != 0 || has_selinux).then(|| Path::new(HAPROXY_HOME).join("hafleet"));
+            return Self {
+                path: files,
+                link: None,
+                owner,
+            };
+        };
+        let directory = container.directory.display();
+        let Some(host_dir) = &container.mounted_from else {
+            blockers.push(format!(
+                "HAProxy's configuration is part of the container image or is mounted as a single \
+                 file, so it cannot be replaced.\n    Start the container with a directory mounted \
+                 at {directory}"
+            ));
+            return Self::default();
+        };
+        let resolved = fs::canonicalize(&container.directory);
+        let link = match resolved {
+            Ok(existing) if fs::canonicalize(host_dir).is_ok_and(|host_dir| host_dir == existing) => None,
+            Ok(_) => {
+                blockers.push(format!(
+                    "{directory} on the host differs from the container's, which is mounted from \
+                     {}.\n    Move the host directory away, so that paths refer to the same files on \
+                     the host and in the container",
+                    host_dir.display()
+                ));
+                None
+            }
+            Err(_) => Some((container.directory.clone(), host_dir.clone())),
+        };
+        Self {
+            path: Some(container.directory.join("hafleet")),
+            link,
+            owner,
+        }
+    }
+
+    /// Creates the symlink and the directory, if needed.
+    pub(super) fn create(&self) -> anyhow::Result<()> {
+        if let Some((link, link_target)) = &self.link {
+            let parent = link.parent().unwrap_or(Path::new("/"));
+            file::create_dir_all(parent).with_context(|| parent.display().to_string())?;
+            file::create_symlink(link_target, link).with_context(|| link.display().to_string())?;
+        }
+        if let Some(files) = &self.path {
+            let created = file::create_dir_all_with_mode(files, 0o750);
+            let result = created.and_then(|()| file::change_owner(files, self.owner, None));
+            result.with_context(|| files.display().to_string())?;
+        }
+        Ok(())
+    }
+}

@@ -1,0 +1,290 @@
+//! Inspects the running HAProxy and collects the problems that block its adoption. This module changes nothing.
+
+use std::collections::BTreeMap;
+use std::fs;
+use std::path::{Path, PathBuf};
+
+use hafleet_agent::Config;
+use hafleet_haproxy::runtime::AdminState;
+use hafleet_haproxy::instances::HaproxyInstance;
+use hafleet_haproxy::{Binary, ProcessMode, RuntimeSocket, Version};
+
+use super::args::AdoptArgs;
+use super::preflight::{
+    starts_as_root, check_unloaded_changes, check_socket_dir, check_directives, check_other_writers, detect_process_mode,
+};
+use super::files_dir::FilesDir;
+use super::server_states::{ServerStates, changed_map_warnings, allows_runtime_changes};
+use super::defaults::add_reload_directives;
+use super::selection::{select, join_with_and, display_name, format_ports};
+use crate::failure::{Exit, Failure};
+use crate::spec_file::SpecFile;
+
+/// The directory for hafleet's runtime socket. Every HAProxy package creates it and allows HAProxy to create sockets
+/// there.
+pub(super) const HAPROXY_HOME: &str = "/var/lib/haproxy";
+
+/// The result of inspecting an HAProxy for adoption.
+pub(super) struct Inspection {
+    pub(super) serving: HaproxyInstance,
+    /// The display name, such as `haproxy.service`.
+    pub(super) name: String,
+    /// The joined content of `files`.
+    pub(super) file: SpecFile,
+    pub(super) files: Vec<PathBuf>,
+    /// The configuration with the lines in `added` inserted.
+    pub(super) text: String,
+    /// The inserted lines, each group with the number of the original line that it follows.
+    pub(super) added: Vec<(usize, Vec<String>)>,
+    pub(super) version: String,
+    /// The HAProxy binary, if it differs from the one that the agent would find by default.
+    pub(super) binary: Option<PathBuf>,
+    /// The method of reloading HAProxy.
+    pub(super) process: ProcessMode,
+    pub(super) files_dir: FilesDir,
+    /// The problems that prevent adoption, each with its remedy.
+    pub(super) blockers: Vec<String>,
+    /// Notes to show before the confirmation prompt.
+    pub(super) remarks: Vec<String>,
+    /// The state of each server, or `None` if HAProxy cannot be queried.
+    pub(super) servers: Option<ServerStates>,
+    /// The drained and maintenance servers, if they are known only from a stats page and not from a runtime socket.
+    pub(super) stats_page_states: BTreeMap<String, AdminState>,
+}
+
+impl Inspection {
+    /// Selects and inspects the HAProxy that `args` identify.
+    ///
+    /// # Errors
+    /// Fails unless exactly one HAProxy matches and its files are readable.
+    pub(super) async fn run(args: &AdoptArgs) -> Result<Self, Failure> {
+        let mut blockers = Vec::new();
+        let mut remarks = Vec::new();
+        let mut serving = select(HaproxyInstance::find(), args, &mut remarks)?;
+        let process = detect_process_mode(&serving, &mut blockers);
+        if starts_as_root(&serving, &process) {
+            serving.user = 0;
+        }
+        let mut files: Vec<_> = serving
+            .files
+            .iter()
+            .filter(|path| has_directives(path))
+            .cloned()
+            .collect();
+        if files.is_empty() {
+            return Err(Failure::new(
+                Exit::Refused,
+                format!("{} has no readable configuration file", display_name(&serving)),
+            ));
+        }
+        let file = SpecFile::read(&files)?;
+        let Some(original) = file.load()?.spec.haproxy_cfg else {
+            return Err(Failure::invalid(format_args!(
+                "{} is not a haproxy.cfg",
+                file.name
+            )));
+        };
+        // Preserve a symlink by writing to its target.
+        if let Some(first) = files.first_mut().filter(|first| first.is_symlink()) {
+            let link_target = fs::canonicalize(&first).map_err(anyhow::Error::from)?;
+            remarks.push(format!(
+                "{} is a symlink and will be preserved; hafleet writes to {}.",
+                first.display(),
+                link_target.display()
+            ));
+            *first = link_target;
+        }
+        let socket = serving.responsive_socket(&original).await;
+        let Binaries {
+            running,
+            installed,
+            program,
+        } = find_binaries(&serving, socket.as_ref()).await?;
+        if installed.version != running {
+            remarks.push(match serving.container {
+                None => format!(
+                    "HAProxy {} is installed, but {running} is running; a reload starts the installed version.",
+                    installed.version
+                ),
+                Some(_) => format!(
+                    "The host's HAProxy {} validates configurations for the container's {running}; \
+                     features that only the newer version supports are rejected.",
+                    installed.version
+                ),
+            });
+        }
+        let default_binary = Binary::find(None).await.ok().map(|default_binary| default_binary.path);
+        let (text, added) = add_reload_directives(&original, installed.has_idle_close);
+        check_unloaded_changes(&serving, &files, &process, &mut blockers);
+        check_directives(&original, &file, &mut blockers, &mut remarks);
+        check_other_writers(&serving, &files, &mut blockers, &mut remarks);
+        check_socket_dir(&serving, &mut blockers);
+        let files_dir = FilesDir::choose(&serving, &mut blockers);
+        let servers = match &socket {
+            Some(socket) => ServerStates::from_socket(socket).await,
+            None => ServerStates::from_stats_page(&serving, &original).await,
+        };
+        if let Some(socket) = &socket {
+            remarks.extend(changed_map_warnings(socket).await);
+        }
+        remarks.extend(match &servers {
+            Some(servers) => servers.out_of_service().into_iter().map(preserved_state_note).collect(),
+            None if allows_runtime_changes(&serving, &original) => vec![
+                "Server states are unknown, because no runtime socket or stats page responds. \
+                 Drained servers and servers in maintenance will receive traffic again unless they \
+                 are configured as `disabled`."
+                    .to_owned(),
+            ],
+            None => Vec::new(),
+        });
+        Ok(Self {
+            name: display_name(&serving),
+            version: running.to_string(),
+            files_dir,
+            binary: program.filter(|program| default_binary.as_ref() != Some(program)),
+            serving,
+            file,
+            files,
+            text,
+            added,
+            process,
+            blockers,
+            remarks,
+            stats_page_states: match (socket, &servers) {
+                (None, Some(servers)) => servers.out_of_service(),
+                _ => BTreeMap::new(),
+            },
+            servers,
+        })
+    }
+
+    /// Formats a one-line summary of the process, its ports, version and files.
+    pub(super) fn title(&self) -> String {
+        let names: Vec<_> = self
+            .files
+            .iter()
+            .map(|path| path.display().to_string())
+            .collect();
+        format!(
+            "{} is running{}: HAProxy {} with {}",
+            self.name,
+            format_ports(&self.serving),
+            self.version,
+            join_with_and(&names)
+        )
+    }
+
+    /// Validates the configuration as hafleet would render it, and returns the rendered file. If HAProxy rejects it,
+    /// adds a blocker and returns an empty string.
+    pub(super) async fn validate(&mut self, config: &Config) -> Result<String, Failure> {
+        // The symlink is created only after confirmation, so use its target for now.
+        let text = match &self.files_dir.link {
+            Some((link, link_target)) => {
+                let name = |path: &Path| path.display().to_string();
+                self.text.replace(&name(link), &name(link_target))
+            }
+            None => self.text.clone(),
+        };
+        match hafleet_agent::check_adoption(config, &text).await {
+            Ok(rendered) => Ok(rendered),
+            Err(hafleet_agent::AdoptError::Invalid(diagnostics)) => {
+                let errors: Vec<_> = diagnostics
+                    .0
+                    .iter()
+                    .map(|diagnostic| {
+                        let message = self.with_original_line(&diagnostic.message);
+                        let relocated = hafleet_model::spec::Diagnostic::new(diagnostic.path.clone(), message);
+                        self.file.format_diagnostic(&relocated)
+                    })
+                    .collect();
+                let errors = errors.join("\n    ");
+                // Relative paths work with a master process, whose working directory is known.
+                let remedy = match !self.serving.has_master && errors.contains("failed to open") {
+                    true => {
+                        "\n    Relative paths cannot be resolved here; use absolute paths"
+                    }
+                    false => "",
+                };
+                self.blockers.push(format!(
+                    "HAProxy would not start with its current configuration: {errors}{remedy}"
+                ));
+                Ok(String::new())
+            }
+            Err(error) => Err(Failure::new(Exit::Refused, error)),
+        }
+    }
+
+    /// Rewrites the line number in `message` to refer to the original file, without the inserted lines.
+    fn with_original_line(&self, message: &str) -> String {
+        let parts = message
+            .strip_prefix("line ")
+            .and_then(|rest| rest.split_once(": "));
+        let Some((Ok(line), detail)) = parts.map(|(line, detail)| (line.parse::<usize>(), detail))
+        else {
+            return message.to_owned();
+        };
+        let mut inserted = 0;
+        for (after_line, lines) in &self.added {
+            if after_line + inserted < line {
+                inserted += lines.len().min(line - after_line - inserted);
+            }
+        }
+        format!("line {}: {detail}", line - inserted)
+    }
+}
+
+/// Formats the note that a server keeps its drain or maintenance state.
+fn preserved_state_note((server, state): (String, AdminState)) -> String {
+    match state {
+        AdminState::Drain => format!("Server {server} is draining; this state is preserved."),
+        _ => format!("Server {server} is in maintenance; this state is preserved."),
+    }
+}
+
+/// Returns whether the file contains more than blank lines and comments.
+fn has_directives(path: &Path) -> bool {
+    let bytes = fs::read(path).unwrap_or_default();
+    let mut lines = bytes.split(|byte| *byte == b'\n').map(<[u8]>::trim_ascii);
+    lines.any(|line| !line.is_empty() && !line.starts_with(b"#"))
+}
+
+/// The running HAProxy version, and the binary that a reload would start.
+struct Binaries {
+    running: Version,
+    installed: Binary,
+    program: Option<PathBuf>,
+}
+
+async fn find_binaries(serving: &HaproxyInstance, socket: Option<&RuntimeSocket>) -> Result<Binaries, Failure> {
+    let to_failure = |error: &dyn std::fmt::Display| {
+        Failure::new(Exit::Refused, format!("{}: {error}", display_name(serving)))
+    };
+    if serving.container.is_some() {
+        let installed = Binary::find(None).await.map_err(|_| {
+            to_failure(
+                &"the host needs HAProxy to validate the container's configuration. Install the \
+                     HAProxy package; its service can stay disabled",
+            )
+        })?;
+        let info = match socket {
+            Some(socket) => socket.info().await.ok(),
+            None => None,
+        };
+        let running = info.and_then(|info| info.version.parse().ok());
+        return Ok(Binaries {
+            running: running.unwrap_or(installed.version),
+            installed,
+            program: None,
+        });
+    }
+    let program = serving.executable().map_err(|error| to_failure(&error))?;
+    let running = Binary::find(Some(&program.fd_path())).await;
+    let running = running.map_err(|error| to_failure(&error))?.version;
+    let program = Some(program.path).filter(|path| path.is_file());
+    let installed = Binary::find(program.as_deref()).await;
+    Ok(Binaries {
+        running,
+        installed: installed.map_err(|error| to_failure(&error))?,
+        program,
+    })
+}

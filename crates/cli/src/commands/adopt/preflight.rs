@@ -1,0 +1,275 @@
+//! Preflight checks for adoption. They add *blockers*, which prevent the adoption and include a remedy, and *remarks*,
+//! which are shown before the confirmation prompt.
+
+use std::fs;
+use std::path::{Path, PathBuf};
+use std::time::{Duration, SystemTime};
+
+use hafleet_haproxy::ProcessMode;
+use hafleet_haproxy::instances::{SocketDirProblem, HaproxyInstance, Supervisor};
+use hafleet_haproxy::text::{is_section_keyword, split};
+use hafleet_kit::Account;
+
+use super::inspection::HAPROXY_HOME;
+use super::server_states::read_lossy;
+use crate::spec_file::SpecFile;
+use crate::systemd;
+
+/// HAProxy's init script on machines without systemd.
+const INIT_SCRIPT: &str = "/etc/init.d/haproxy";
+/// Daemons that generate HAProxy's configuration.
+const CONFIG_DAEMONS: [&str; 3] = ["dataplaneapi", "confd", "consul-template"];
+/// Configuration management tools, which identify themselves in a file's header comment.
+const CONFIG_MANAGERS: [&str; 4] = ["Puppet", "Ansible", "Salt", "Chef"];
+/// The tolerance when comparing a file's modification time with a process's start time, both of which have limited
+/// resolution.
+const TIMESTAMP_TOLERANCE: Duration = Duration::from_millis(50);
+
+/// Determines how to reload HAProxy, and adds a blocker if it cannot be reloaded.
+pub(super) fn detect_process_mode(serving: &HaproxyInstance, blockers: &mut Vec<String>) -> ProcessMode {
+    match &serving.supervisor {
+        Supervisor::Unit(unit) if systemd::is_booted() => {
+            if systemd::property(unit, "NeedDaemonReload") == "yes" {
+                blockers.push(format!(
+                    "{unit} has changed on disk, and systemd has not reloaded it: systemctl daemon-reload"
+                ));
+            }
+            if systemd::property(unit, "CanReload") == "yes" {
+                return ProcessMode::Systemd { unit: unit.clone() };
+            }
+        }
+        // An HAProxy with a master process is reloaded by signal instead, however it was started.
+        Supervisor::Unit(_) | Supervisor::Unknown
+            if !serving.has_master && Path::new(INIT_SCRIPT).exists() && !systemd::is_booted() =>
+        {
+            let script = INIT_SCRIPT.into();
+            return ProcessMode::Sysvinit { script };
+        }
+        _ => {}
+    }
+    if !serving.has_master {
+        blockers.push(
+            "HAProxy has no master process and no reload command, and a restart would drop all \
+             connections.\n    Start it with `haproxy -W`"
+                .to_owned(),
+        );
+    }
+    ProcessMode::Signal
+}
+
+/// Returns whether a reload starts the new process as root, even if the current process has dropped its privileges.
+pub(super) fn starts_as_root(serving: &HaproxyInstance, process: &ProcessMode) -> bool {
+    !serving.has_master
+        && match process {
+            ProcessMode::Systemd { unit } => {
+                ["", "0", "root"].contains(&&*systemd::property(unit, "User"))
+            }
+            ProcessMode::Sysvinit { .. } => true,
+            _ => false,
+        }
+}
+
+/// Checks that HAProxy can create hafleet's runtime socket in [`HAPROXY_HOME`].
+pub(super) fn check_socket_dir(serving: &HaproxyInstance, blockers: &mut Vec<String>) {
+    let Some(problem) = serving.socket_dir_problem(Path::new(HAPROXY_HOME)) else {
+        return;
+    };
+    let user_name = |uid: u32| {
+        let mut accounts = Account::all().into_iter();
+        let account = accounts.find(|account| account.uid == uid);
+        account.map_or_else(|| uid.to_string(), |account| account.name)
+    };
+    let user = user_name(serving.user);
+    let (reason, remedy) = match problem {
+        SocketDirProblem::Missing => (
+            format!("{HAPROXY_HOME} does not exist for HAProxy"),
+            format!("install -d -o {user} {HAPROXY_HOME}"),
+        ),
+        SocketDirProblem::OwnedBy(owner) => (
+            format!(
+                "HAProxy runs as {user}, but {HAPROXY_HOME} belongs to {}",
+                user_name(owner)
+            ),
+            format!("chown {user} {HAPROXY_HOME}"),
+        ),
+        SocketDirProblem::NotShared => (
+            format!("HAProxy sees {HAPROXY_HOME} as read-only, or as a different directory"),
+            match &serving.supervisor {
+                Supervisor::Unit(unit) => {
+                    format!("Add `ReadWritePaths={HAPROXY_HOME}` to the unit: systemctl edit {unit}")
+                }
+                _ => "Configure its process manager to allow writes to that directory".to_owned(),
+            },
+        ),
+    };
+    let remedy = match serving.container {
+        Some(_) => format!("Start the container with a directory at that path that {user} can write to"),
+        None => remedy,
+    };
+    blockers.push(format!(
+        "{reason}; hafleet's runtime socket must be created there.\n    {remedy}"
+    ));
+}
+
+/// Checks for configuration changes that HAProxy has not loaded, which the adoption would activate.
+pub(super) fn check_unloaded_changes(
+    serving: &HaproxyInstance,
+    files: &[PathBuf],
+    process: &ProcessMode,
+    blockers: &mut Vec<String>,
+) {
+    let reload = match process {
+        ProcessMode::Systemd { unit } => format!("systemctl reload {unit}"),
+        ProcessMode::Sysvinit { script } => format!("{} reload", script.display()),
+        _ => format!("kill -USR2 {}", serving.process.pid),
+    };
+    let Some(started_at) = serving
+        .worker
+        .age()
+        .and_then(|age| SystemTime::now().checked_sub(age))
+    else {
+        return;
+    };
+    for file in files {
+        let modified = fs::metadata(file).and_then(|metadata| metadata.modified());
+        if modified.is_ok_and(|modified| modified > started_at + TIMESTAMP_TOLERANCE) {
+            blockers.push(format!(
+                "{} was modified after HAProxy last loaded it.\n    To apply the change: {reload}. \
+                 To discard it, revert the file and reload",
+                file.display()
+            ));
+        }
+    }
+}
+
+/// Checks for a `program` section that runs the Data Plane API, and describes the effect of a reload on connections.
+pub(super) fn check_directives(
+    text: &str,
+    file: &SpecFile,
+    blockers: &mut Vec<String>,
+    remarks: &mut Vec<String>,
+) {
+    let (mut has_hard_stop, mut has_idle_close, mut is_http) = (false, false, false);
+    let mut program = None;
+    for (index, line) in text.lines().enumerate() {
+        let words = split(line);
+        let words: Vec<_> = words.iter().map(String::as_str).collect();
+        match words.as_slice() {
+            ["program", name] => program = Some((index + 1, (*name).to_owned())),
+            ["command", command, ..] if command.ends_with("dataplaneapi") => {
+                if let Some((line, name)) = &program {
+                    let diagnostic = hafleet_model::spec::Diagnostic::new(
+                        "haproxy_cfg",
+                        format!(
+                            "line {line}: `program {name}` starts the Data Plane API, which also writes this file"
+                        ),
+                    );
+                    blockers.push(format!(
+                        "{}.\n    Remove that section and reload",
+                        file.format_diagnostic(&diagnostic)
+                    ));
+                }
+            }
+            ["hard-stop-after", ..] => has_hard_stop = true,
+            ["option", "idle-close-on-response"] => has_idle_close = true,
+            ["mode", "http"] => is_http = true,
+            [first, ..] if is_section_keyword(first) => program = None,
+            _ => {}
+        }
+    }
+    remarks.push(match is_http && !has_idle_close {
+        true => "The reload drops no new connections. A keep-alive client may have to retry one request."
+            .to_owned(),
+        false => "The reload drops no connections.".to_owned(),
+    });
+    if !has_hard_stop {
+        remarks.push(
+            "`hard-stop-after` is not set, so after a reload the old process runs until its last client disconnects.".to_owned(),
+        );
+    }
+}
+
+/// Checks for other programs that write the configuration and would conflict with hafleet.
+pub(super) fn check_other_writers(
+    serving: &HaproxyInstance,
+    files: &[PathBuf],
+    blockers: &mut Vec<String>,
+    remarks: &mut Vec<String>,
+) {
+    for file in files {
+        if let Some(manager) = detect_manager(&read_lossy(file)) {
+            remarks.push(format!(
+                "{manager} manages {}, according to its header. Remove the file from {manager} \
+                 first, or {manager} and hafleet will keep overwriting each other and reloading \
+                 HAProxy.",
+                file.display()
+            ));
+        }
+    }
+    remarks.extend(serving.directories.iter().map(|directory| {
+        format!(
+            "HAProxy loads every *.cfg in {}, but hafleet does not track files that are added there \
+             later. Change the fleet's spec instead.",
+            directory.display()
+        )
+    }));
+    let entries = fs::read_dir("/proc").into_iter().flatten().flatten();
+    let names = entries.filter_map(|entry| fs::read_to_string(entry.path().join("comm")).ok());
+    let mut names: Vec<_> = names.map(|name| name.trim().to_owned()).collect();
+    names.sort();
+    names.dedup();
+    for name in names.iter().filter(|name| CONFIG_DAEMONS.contains(&name.as_str())) {
+        match name.as_str() {
+            "dataplaneapi" => blockers.push(
+                "the Data Plane API is running and also writes HAProxy's configuration.\n    Stop \
+                 it, and migrate its clients to hafleet"
+                    .to_owned(),
+            ),
+            _ => remarks.push(format!(
+                "{name} is running. If it writes HAProxy's configuration, stop it first, or it will \
+                 conflict with hafleet."
+            )),
+        }
+    }
+}
+
+/// Detects a configuration manager from a header comment such as `# This file is managed by Puppet`.
+fn detect_manager(text: &str) -> Option<&'static str> {
+    let header = text.lines().map(str::trim);
+    let header = header.take_while(|line| line.is_empty() || line.starts_with('#'));
+    let header = header.collect::<Vec<_>>().join(" ").to_ascii_lowercase();
+    let mentions = |word: &str| {
+        let mut words = header.split(|c: char| !c.is_ascii_alphanumeric());
+        words.any(|candidate| candidate.starts_with(word))
+    };
+    if !["managed", "generated", "autogenerated", "maintained"]
+        .iter()
+        .any(|word| mentions(word))
+    {
+        return None;
+    }
+    let mut managers = CONFIG_MANAGERS.into_iter();
+    managers.find(|manager| mentions(&manager.to_ascii_lowercase()))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn config_manager_is_detected_from_the_header() {
+        for (header, manager) in [
+            (
+                "# This file is managed by Puppet. Changes will be lost.\n",
+                Some("Puppet"),
+            ),
+            ("\n#\n# Ansible managed\n", Some("Ansible")),
+            ("# Dynamically generated by Chef for lb1\n", Some("Chef")),
+            ("# File managed by SaltStack\n", Some("Salt")),
+            ("# Ask the chef\n", None),
+            ("global\n# managed by Puppet\n", None),
+        ] {
+            assert_eq!(detect_manager(&format!("{header}global\n")), manager, "{header}");
+        }
+    }
+}

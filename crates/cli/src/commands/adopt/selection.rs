@@ -1,0 +1,98 @@
+//! Selects the HAProxy to adopt, and formats its name and ports.
+
+use hafleet_haproxy::instances::{HaproxyInstance, Supervisor};
+
+use super::args::AdoptArgs;
+use crate::failure::{Exit, Failure};
+
+/// Selects the one HAProxy that matches `--unit` and `--pid`. Processes whose binary non-root users can modify are
+/// skipped with a remark.
+pub(super) fn select(
+    running: Vec<HaproxyInstance>,
+    args: &AdoptArgs,
+    remarks: &mut Vec<String>,
+) -> Result<HaproxyInstance, Failure> {
+    let matches_args = |serving: &HaproxyInstance| {
+        let is_unit = |unit: &String| {
+            let unit = unit.strip_suffix(".service").unwrap_or(unit);
+            matches!(&serving.supervisor, Supervisor::Unit(name) if name.strip_suffix(".service") == Some(unit))
+        };
+        args.unit.as_ref().is_none_or(is_unit)
+            && args
+                .pid
+                .is_none_or(|pid| [serving.process.pid, serving.worker.pid].contains(&pid))
+    };
+    let (managed, others): (Vec<_>, Vec<_>) = running
+        .into_iter()
+        .partition(|serving| serving.supervisor == Supervisor::Agent);
+    let mut candidates: Vec<_> = others.into_iter().filter(matches_args).collect();
+    // A container's binary is never executed on the host, so it need not be trusted.
+    candidates.retain(|serving| match serving.executable() {
+        Err(error) if serving.container.is_none() => {
+            remarks.push(format!(
+                "{} was skipped: {error}. To adopt it, install its binary in a directory that only \
+                 root can write to, such as /usr/local/sbin.",
+                display_name(serving)
+            ));
+            false
+        }
+        _ => true,
+    });
+    if candidates.is_empty() && !remarks.is_empty() {
+        return Err(Failure::new(Exit::Refused, remarks.join("\n")));
+    }
+    match (candidates.pop(), candidates.len(), managed.is_empty()) {
+        (Some(serving), 0, _) => Ok(serving),
+        (Some(last), _, _) => {
+            let choices = candidates.iter().chain([&last]).map(|serving| {
+                let pid = serving.process.pid;
+                format!("\n  --pid {pid}: {}{}", display_name(serving), format_ports(serving))
+            });
+            Err(Failure::invalid(format_args!(
+                "more than one HAProxy is running; select one with --unit or --pid:{}",
+                choices.collect::<String>()
+            )))
+        }
+        (None, _, _) if args.unit.is_some() || args.pid.is_some() => Err(Failure::invalid(
+            "no running HAProxy matches --unit or --pid; run `hafleet adopt --dry-run` without them \
+             to see what is running",
+        )),
+        (None, _, false) => Err(Failure::invalid(
+            "nothing to adopt: hafleet already manages this machine's HAProxy",
+        )),
+        (None, _, true) => Err(Failure::invalid(
+            "no HAProxy is running. Start your existing HAProxy (`systemctl start haproxy`) and \
+             retry. If you have none, hafleet starts its own once the fleet has a spec",
+        )),
+    }
+}
+
+/// Returns a display name such as `haproxy.service`.
+pub(super) fn display_name(serving: &HaproxyInstance) -> String {
+    match &serving.supervisor {
+        Supervisor::Unit(unit) => unit.clone(),
+        Supervisor::Container(Some(id)) => format!("Container {id}"),
+        Supervisor::Container(None) => "A container".to_owned(),
+        Supervisor::Agent => "hafleet's HAProxy".to_owned(),
+        Supervisor::Unknown => format!("HAProxy (process {})", serving.process.pid),
+    }
+}
+
+/// Formats the listening ports as a sentence suffix, such as ` on ports 80 and 443`.
+pub(super) fn format_ports(serving: &HaproxyInstance) -> String {
+    let ports: Vec<_> = serving.ports().iter().map(u16::to_string).collect();
+    match ports.as_slice() {
+        [] => " without listening ports".to_owned(),
+        [port] => format!(" on port {port}"),
+        ports => format!(" on ports {}", join_with_and(ports)),
+    }
+}
+
+/// Joins `items` as in `a, b and c`.
+pub(super) fn join_with_and(items: &[String]) -> String {
+    match items.split_last() {
+        Some((last, [])) => last.clone(),
+        Some((last, others)) => format!("{} and {last}", others.join(", ")),
+        None => String::new(),
+    }
+}

@@ -1,0 +1,217 @@
+//! `hafleet pki intermediate`: creates or replaces the intermediate CA of the fleet, or of a single node.
+
+use std::path::{Path, PathBuf};
+use std::time::{Duration, SystemTime};
+
+use anyhow::Context as _;
+use hafleet_agent::Config;
+use hafleet_api::v1::{self, node_status::Liveness};
+use hafleet_identity::intermediate_ca::INTERMEDIATE_CA_KEY_FILE;
+use hafleet_identity::{RootCa, Holder, IssuedCertificate};
+use hafleet_kit::file;
+use hafleet_model::NodeId;
+use serde::Serialize;
+use tokio::time::Instant;
+
+use super::args::{IntermediateArgs, NodeIntermediateArgs};
+use super::pki_client::PkiClient;
+use super::ca_directory::RootCaArgs;
+use super::{WrittenFiles, ledger, crl_files, renew, revoke};
+use crate::client::load_credentials;
+use crate::commands::init::ROOT_ISSUED_CERT_LIFETIME;
+use crate::failure::{Exit, Failure};
+use crate::options::{AGENT_CONFIG_PATH, Target};
+use crate::print::{Printer, note};
+use crate::systemd;
+
+/// The time that live nodes have to renew their certificates with a new intermediate CA.
+const RENEWAL_TIMEOUT: Duration = Duration::from_secs(20);
+const POLL_INTERVAL: Duration = Duration::from_millis(250);
+
+/// The warning shown before the fleet's intermediate CA is replaced.
+pub(super) const REPLACEMENT_WARNING: &str = "certificates from the old intermediate CA will be rejected: users need new certificates, and \
+     offline nodes need a join token";
+
+/// The output of `pki intermediate` for a fleet.
+#[derive(Serialize)]
+struct IntermediateCaOutput {
+    fleet: String,
+    /// The directory in which the CA is staged for the local agent. `None` if the fleet has stored it.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    directory: Option<PathBuf>,
+    /// Whether the fleet already had an intermediate CA, which was kept.
+    unchanged: bool,
+}
+
+/// Creates an intermediate CA, and stores it in the fleet or writes it to files.
+pub(super) async fn run(
+    args: IntermediateArgs,
+    target: &Target,
+    printer: Printer,
+) -> Result<(), Failure> {
+    let single = args.single;
+    if let (Some(node), Some(out)) = (&single.node, &single.out) {
+        return create_for_node(&args.authority, node, out, &single, printer);
+    }
+    let (root_ca, directory) = args.authority.load()?;
+    let fleet = root_ca.fleet().to_string();
+    let output = match connect_with_leader(target).await {
+        Ok((mut client, status)) => {
+            let has_intermediate = !status.issuer.is_empty();
+            if has_intermediate && args.replace {
+                args.consent.confirm(REPLACEMENT_WARNING.to_owned(), printer)?;
+                replace((&root_ca, &directory), &mut client, target).await?;
+            } else if !has_intermediate {
+                let intermediate = create(&root_ca, &directory)?;
+                client.put_intermediate(&intermediate, false).await?;
+            }
+            IntermediateCaOutput {
+                fleet,
+                directory: None,
+                unchanged: has_intermediate && !args.replace,
+            }
+        }
+        // Stage the CA on disk. The local agent picks it up, and stores it in the fleet when it can.
+        Err(failure) => {
+            let config = Config::load(Path::new(AGENT_CONFIG_PATH));
+            let config = config.ok().filter(|_| rustix::process::geteuid().is_root());
+            let Some(config) = config.filter(|config| config.fleet == *root_ca.fleet()) else {
+                return Err(failure);
+            };
+            let intermediate = create(&root_ca, &directory)?;
+            let directory = config.identity_directory();
+            stage(&intermediate, &directory)?;
+            systemd::chown_to_agent(&directory)?;
+            IntermediateCaOutput {
+                fleet,
+                directory: Some(directory),
+                unchanged: false,
+            }
+        }
+    };
+    printer.print(&output, |output| match &output.directory {
+        _ if output.unchanged => format!(
+            "fleet {} already has an intermediate CA; use --replace to replace it",
+            output.fleet
+        ),
+        None => format!("fleet {} now has an intermediate CA; its nodes renew their certificates automatically", output.fleet),
+        Some(directory) => format!(
+            "the fleet cannot store the intermediate CA now, so it was saved in {}. The local agent \
+             will renew its certificate with it and store it in the fleet later. Repeat this command \
+             on each disconnected node",
+            directory.display()
+        ),
+    })
+}
+
+/// Connects to an agent and fetches the fleet's status. Fails if the fleet has no leader.
+async fn connect_with_leader(target: &Target) -> Result<(PkiClient, v1::FleetStatus), Failure> {
+    let mut client = PkiClient::connect(target).await?;
+    let status = client.status().await?;
+    let leader = status.leadership.as_ref().map(|leadership| leadership.leader.as_str());
+    match leader {
+        None | Some("") => Err(Failure::new(
+            Exit::Refused,
+            "the fleet has no leader, so it cannot store the intermediate CA",
+        )),
+        Some(_) => Ok((client, status)),
+    }
+}
+
+/// Replaces the fleet's intermediate CA, waits for the live nodes to renew their certificates, and then revokes all
+/// earlier intermediate CAs.
+pub(super) async fn replace(
+    (root_ca, directory): (&RootCa, &Path),
+    fleet: &mut PkiClient,
+    target: &Target,
+) -> Result<(), Failure> {
+    let before = fleet.status().await?;
+    let mut old_serials = ledger::fleet_intermediates(directory)?;
+    old_serials.push(before.issuer.parse().map_err(Failure::invalid)?);
+    let intermediate = create(root_ca, directory)?;
+    fleet.put_intermediate(&intermediate, true).await?;
+    let deadline = Instant::now() + RENEWAL_TIMEOUT;
+    let pending = loop {
+        let pending = not_renewed(&before, &fleet.status().await?);
+        if pending.is_empty() || Instant::now() >= deadline {
+            break pending;
+        }
+        tokio::time::sleep(POLL_INTERVAL).await;
+    };
+    if !pending.is_empty() {
+        note(&format!(
+            "{} did not renew their certificates with the new intermediate CA in time. If they do \
+             not rejoin automatically, run `hafleet init --join HOST` on them with a join token",
+            pending.join(", ")
+        ));
+    }
+    let (caller, files) = load_credentials(target.identity.as_deref())?;
+    if caller.is_issued_by_intermediate_ca() {
+        // Renew the caller's own certificate first, because agents will reject it after the revocation.
+        let ca = (root_ca, directory);
+        renew::renew_with_root_ca(ca, ROOT_ISSUED_CERT_LIFETIME, &files, &caller.certificate_details())?;
+        *fleet = PkiClient::connect(target).await?;
+    }
+    let local_crls = crl_files::load(root_ca, directory)?;
+    let local_crls: Vec<_> = local_crls.lists().map(|list| (**list).clone()).collect();
+    revoke::merge_and_publish((root_ca, directory), &local_crls, &old_serials.into(), fleet).await?;
+    Ok(())
+}
+
+/// Returns the live nodes whose certificate has not changed since `before`.
+fn not_renewed(before: &v1::FleetStatus, now: &v1::FleetStatus) -> Vec<String> {
+    let live = now.nodes.iter();
+    let live = live.filter(|node| node.liveness() == Liveness::Live);
+    let serial =
+        |node: &v1::NodeStatus| node.certificate.as_ref().map(|certificate| certificate.serial.clone());
+    let unchanged = live.filter(|node| {
+        let mut before = before.nodes.iter();
+        let before = before.find(|earlier| earlier.id == node.id);
+        before.is_some_and(|before| serial(before) == serial(node))
+    });
+    unchanged.map(|node| node.id.clone()).collect()
+}
+
+/// Creates an intermediate CA for the fleet, and records it in the ledger in the CA directory.
+pub(crate) fn create(root_ca: &RootCa, directory: &Path) -> anyhow::Result<IssuedCertificate> {
+    let intermediate = root_ca.issue_fleet_intermediate(SystemTime::now())?;
+    ledger::record_intermediate(directory, ledger::FLEET_OWNER, &intermediate)?;
+    Ok(intermediate)
+}
+
+/// Saves the fleet's intermediate CA in a node's identity directory, unless that directory already has one.
+pub(crate) fn stage(intermediate: &IssuedCertificate, directory: &Path) -> anyhow::Result<()> {
+    if directory.join(INTERMEDIATE_CA_KEY_FILE).exists() {
+        return Ok(());
+    }
+    file::create_dir_all(directory).with_context(|| directory.display().to_string())?;
+    Ok(intermediate.save_intermediate_ca(directory)?)
+}
+
+/// Creates an intermediate CA for a single node, and writes it to `out`.
+fn create_for_node(
+    ca_args: &RootCaArgs,
+    node: &NodeId,
+    out: &Path,
+    args: &NodeIntermediateArgs,
+    printer: Printer,
+) -> Result<(), Failure> {
+    let (root_ca, directory) = ca_args.load()?;
+    let revocations = crl_files::load(&root_ca, &directory)?;
+    let revoked_before = revocations.revoked_before(&Holder::IntermediateCa(node.clone()));
+    let intermediate = root_ca
+        .issue_node_intermediate(node, args.valid_for, revoked_before, SystemTime::now())
+        .map_err(Failure::invalid)?;
+    ledger::record_intermediate(&directory, node.as_str(), &intermediate)?;
+    file::create_dir_all(out).with_context(|| out.display().to_string())?;
+    intermediate.save_intermediate_ca(out).map_err(Failure::invalid)?;
+    let output = WrittenFiles::new(out, &["issuer.pem", "issuer-key.pem"]);
+    printer.print(&output, |output| {
+        format!(
+            "wrote the intermediate CA of node {node} to {}\nissuer-key.pem can impersonate any \
+             node of the fleet: copy it only to this node, and list both files in the [issuer] \
+             section of its agent.toml",
+            output.directory.display()
+        )
+    })
+}

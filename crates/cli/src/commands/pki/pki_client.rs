@@ -1,0 +1,134 @@
+//! A client for the RPCs that manage the fleet's certificate revocation lists (CRLs) and intermediate CA.
+
+use std::time::Duration;
+
+use hafleet_api::v1;
+use hafleet_identity::revocation::CaId;
+use hafleet_identity::{Holder, IssuedCertificate, UserName};
+use hafleet_model::NodeId;
+use tokio::time::Instant;
+use tonic::Code;
+
+use super::admissions::{self, RevocationReport};
+use crate::client::{Client, into_message};
+use crate::failure::Failure;
+use crate::options::Target;
+
+/// The time to wait for all nodes to fetch a new CRL after gossip announces it.
+const PROPAGATION_TIMEOUT: Duration = Duration::from_secs(5);
+const POLL_INTERVAL: Duration = Duration::from_millis(250);
+
+/// A connection to one agent, through which `pki` commands reach the fleet.
+pub(super) struct PkiClient {
+    client: Client,
+}
+
+impl PkiClient {
+    pub(super) async fn connect(target: &Target) -> Result<Self, Failure> {
+        let client = Client::connect(target).await?;
+        Ok(Self { client })
+    }
+
+    /// Fetches the agent's active CRLs from the CA `ca_id`, in DER.
+    pub(super) async fn fetch_crls(&mut self, ca_id: &CaId) -> Result<Vec<Vec<u8>>, Failure> {
+        let ca_id = ca_id.to_string();
+        let request = self.client.request(v1::GetRevocationsRequest { authority: ca_id });
+        match self.client.admin.get_revocations(request).await {
+            Ok(response) => {
+                let v1::GetRevocationsResponse { list, others } = response.into_inner();
+                Ok([vec![list], others].concat())
+            }
+            Err(status) if status.code() == Code::NotFound => Ok(Vec::new()),
+            Err(status) => Err(status.into()),
+        }
+    }
+
+    pub(super) async fn publish(
+        &mut self,
+        list: Vec<u8>,
+    ) -> Result<v1::PublishRevocationsResponse, Failure> {
+        let request = self.client.request(v1::PublishRevocationsRequest { list });
+        into_message(self.client.admin.publish_revocations(request).await)
+    }
+
+    /// Returns whether `holder` is a member of the fleet, or is in its record of admissions.
+    pub(super) async fn knows(&mut self, holder: &Holder) -> Result<bool, Failure> {
+        let path = holder.to_path();
+        let admissions = self.admissions().await;
+        if admissions.iter().any(|admission| admission.holder == path) {
+            return Ok(true);
+        }
+        let (Holder::Node(node) | Holder::IntermediateCa(node)) = holder else {
+            return Ok(false);
+        };
+        let nodes = self.nodes().await?;
+        Ok(nodes.iter().any(|known| known.id == node.as_str()))
+    }
+
+    /// Returns the fleet's record of admissions, which is empty if the agent has none.
+    pub(super) async fn admissions(&mut self) -> Vec<v1::Admission> {
+        let record = admissions::fetch(&mut self.client).await;
+        record.unwrap_or_default().admissions
+    }
+
+    /// See [`RevocationReport::collect`].
+    pub(super) async fn report(&mut self, users: &[UserName]) -> RevocationReport {
+        RevocationReport::collect(&mut self.client, users).await
+    }
+
+    /// Returns whether `node` advertises a join listener, which indicates that it has an intermediate CA.
+    pub(super) async fn has_intermediate(&mut self, node: &NodeId) -> Result<bool, Failure> {
+        let nodes = self.nodes().await?;
+        let mut nodes = nodes.iter().filter(|entry| entry.id == node.as_str());
+        Ok(nodes.any(|entry| !entry.join_address.is_empty()))
+    }
+
+    /// Waits for CRL `number` of the CA `ca_id` to propagate. Returns the live nodes that still lack it after the
+    /// timeout.
+    pub(super) async fn wait_for_crl(
+        &mut self,
+        ca_id: &str,
+        number: u64,
+    ) -> Result<Vec<String>, Failure> {
+        let deadline = Instant::now() + PROPAGATION_TIMEOUT;
+        loop {
+            let nodes = self.nodes().await?;
+            let live = nodes
+                .iter()
+                .filter(|node| node.liveness() != v1::node_status::Liveness::Dead);
+            let pending = live.filter(|node| {
+                let current = node.revocations.get(ca_id);
+                current.is_none_or(|current| *current < number)
+            });
+            let pending: Vec<_> = pending.map(|node| node.id.clone()).collect();
+            if pending.is_empty() || Instant::now() >= deadline {
+                return Ok(pending);
+            }
+            tokio::time::sleep(POLL_INTERVAL).await;
+        }
+    }
+
+    pub(super) async fn status(&mut self) -> Result<v1::FleetStatus, Failure> {
+        let request = self.client.request(v1::GetStatusRequest {});
+        into_message(self.client.admin.get_status(request).await)
+    }
+
+    /// Stores an intermediate CA in the fleet.
+    pub(super) async fn put_intermediate(
+        &mut self,
+        intermediate: &IssuedCertificate,
+        replace: bool,
+    ) -> Result<v1::WriteCertificateResponse, Failure> {
+        let request = self.client.request(v1::PutIssuerRequest {
+            certificate_pem: intermediate.certificate_pem.clone(),
+            key_pem: intermediate.key_pem.clone(),
+            replace,
+            comment: String::new(),
+        });
+        into_message(self.client.admin.put_issuer(request).await)
+    }
+
+    async fn nodes(&mut self) -> Result<Vec<v1::NodeStatus>, Failure> {
+        Ok(self.status().await?.nodes)
+    }
+}

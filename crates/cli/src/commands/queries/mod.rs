@@ -1,0 +1,329 @@
+//! `hafleet check` and `hafleet query`: evaluates checks and CEL expressions across all load balancers, through a
+//! fleet's agents or from the statistics of standalone HAProxies.
+
+pub(crate) mod args;
+pub(crate) mod querier;
+mod netrc;
+mod standalone;
+pub(crate) mod source;
+pub(crate) mod transport;
+
+use std::process::ExitCode;
+use std::time::Duration;
+
+use hafleet_api::v1;
+use hafleet_model::expiry::MAX_EXPIRY_WARNING;
+use hafleet_query::{Answer, Check, Evaluation, Expression, Standing};
+use serde_json::{Value, json};
+use tokio::time::Instant;
+
+use self::args::{CheckArgs, CheckCommand, QueryArgs, DataSourceArgs};
+use self::querier::Querier;
+use crate::failure::Failure;
+use crate::options::Target;
+use crate::print::{self, Printer};
+use crate::progress::Progress;
+
+const DAY: Duration = Duration::from_secs(86_400);
+
+fn exit_code(status: Standing) -> ExitCode {
+    ExitCode::from(status.exit_status())
+}
+
+/// Prints `failure` and returns the exit status for UNKNOWN.
+fn exit_unknown(printer: Printer, failure: &Failure) -> ExitCode {
+    printer.print_failure(failure);
+    exit_code(Standing::Unknown)
+}
+
+/// Runs `check`.
+pub(crate) async fn check(args: CheckArgs, target: &Target, printer: Printer) -> ExitCode {
+    let health_filter = health_subset(&args.check);
+    let is_dns = matches!(args.check, CheckCommand::Dns);
+    let check = build_check(args.check);
+    let run = async {
+        let mut querier = Querier::new(&args.question, target).await?;
+        let mut result = querier.check(&check).await?;
+        if let Some((name, prefix)) = health_filter {
+            result = result.filter_problems(name, prefix);
+        }
+        if let (true, Querier::Fleet { client, .. }) = (is_dns, &mut querier) {
+            super::dns::add_last_read(client, &mut result).await;
+        }
+        Ok::<_, Failure>(result)
+    };
+    let result = run.await.unwrap_or_else(|failure| {
+        let name = health_filter.map_or(check.name(), |(name, _)| name);
+        Answer::unknown(name, failure.to_string())
+    });
+    let printed = printer.print(&check_to_json(&result), |_| {
+        let lines = result.plugin_output();
+        let lines = lines
+            .lines()
+            .map(|line| match line.starts_with("  hafleet ") {
+                // Commands are not wrapped, so that they can be copied.
+                true => line.to_owned(),
+                false => print::wrap(line, 2),
+            });
+        lines.collect::<Vec<_>>().join("\n")
+    });
+    match printed {
+        Ok(()) => exit_code(result.standing()),
+        Err(failure) => exit_unknown(printer, &failure),
+    }
+}
+
+/// Returns the name and the problem ID prefix of a check that reports a subset of the health check's problems.
+fn health_subset(command: &CheckCommand) -> Option<(&'static str, &'static str)> {
+    match command {
+        CheckCommand::Dns => Some(("dns", "dns-")),
+        CheckCommand::Sources => Some(("sources", "source-")),
+        _ => None,
+    }
+}
+
+/// Converts a `check` subcommand into its API request.
+pub(crate) fn build_check(command: CheckCommand) -> Check {
+    match command {
+        CheckCommand::RollingRestart {
+            backend,
+            at_a_time,
+            min_up,
+        } => Check::RollingRestart(v1::RollingRestartCheck {
+            backend,
+            at_a_time,
+            min_up_millionths: min_up.millionths(),
+        }),
+        CheckCommand::RestartImpact { servers } => {
+            Check::RestartImpact(v1::RestartImpactCheck { servers })
+        }
+        CheckCommand::Up {
+            backend,
+            warn_below,
+            crit_below,
+        } => Check::Up(v1::UpCheck {
+            backend,
+            warn_below,
+            crit_below,
+        }),
+        CheckCommand::Converged => Check::Converged(v1::ConvergedCheck {}),
+        CheckCommand::Connections { warn, crit } => {
+            Check::Connections(v1::ConnectionsCheck { warn, crit })
+        }
+        CheckCommand::Certificates {
+            days,
+            critical_days,
+        } => Check::Certificates(v1::CertificatesCheck {
+            warn: Some(days.map_or(MAX_EXPIRY_WARNING, |days| DAY * days).into()),
+            crit: Some(critical_days.map_or(MAX_EXPIRY_WARNING / 3, |days| DAY * days).into()),
+            by_life: days.is_none() && critical_days.is_none(),
+        }),
+        CheckCommand::Security => Check::Security(v1::SecurityCheck {}),
+        CheckCommand::Dns | CheckCommand::Sources | CheckCommand::Health => {
+            Check::Health(v1::HealthCheck {})
+        }
+    }
+}
+
+/// Returns the JSON output of a check, including its exit status.
+fn check_to_json(result: &Answer) -> Value {
+    let mut value = json!(result);
+    value["exit_status"] = result.standing().exit_status().into();
+    value
+}
+
+/// Runs `query`.
+pub(crate) async fn query(args: &QueryArgs, target: &Target, printer: Printer) -> ExitCode {
+    if let Some(limit) = args.wait {
+        return wait(args, limit, target, printer).await;
+    }
+    let evaluation = match evaluate_once(args, target).await {
+        Ok(evaluation) => evaluation,
+        Err(failure) => return exit_unknown(printer, &failure),
+    };
+    let value = match evaluation.outcome {
+        Ok(value) => value,
+        Err(reason) => {
+            let missing = evaluation.missing.iter();
+            let missing =
+                missing.map(|missing| format!("\n{}: {}", missing.node_id, missing.reason));
+            let message = format!("unknown: {reason}{}", missing.collect::<String>());
+            return exit_unknown(printer, &Failure::invalid(message));
+        }
+    };
+    for missing in &evaluation.missing {
+        print::note(&format!("no data from {}: {}", missing.node_id, missing.reason));
+    }
+    let status = match (args.exit_code, &value) {
+        (true, Value::Bool(false)) => Standing::Critical,
+        _ => Standing::Ok,
+    };
+    match printer.print(&value, format_value) {
+        Ok(()) => exit_code(status),
+        Err(failure) => exit_unknown(printer, &failure),
+    }
+}
+
+async fn evaluate_once(args: &QueryArgs, target: &Target) -> Result<Evaluation, Failure> {
+    let expression = compile_expression(&args.expression, args.exit_code)?;
+    let mut querier = Querier::new(&args.question, target).await?;
+    querier.evaluate(&expression).await
+}
+
+/// Compiles and type-checks an expression before any request is sent.
+fn compile_expression(text: &str, must_be_bool: bool) -> Result<Expression, Failure> {
+    let expression = Expression::compile(text).map_err(Failure::invalid)?;
+    if must_be_bool && !expression.is_bool() {
+        let message = "the expression must be boolean; add a comparison";
+        return Err(Failure::invalid(message));
+    }
+    Ok(expression)
+}
+
+/// Formats a scalar without quotes, a list of scalars one per line, and anything else as JSON.
+fn format_value(value: &Value) -> String {
+    let scalar = |value: &Value| match value {
+        Value::String(text) => Some(text.clone()),
+        Value::Array(_) | Value::Object(_) => None,
+        other => Some(other.to_string()),
+    };
+    if let Some(text) = scalar(value) {
+        return text;
+    }
+    let lines: Option<Vec<_>> = value
+        .as_array()
+        .and_then(|values| values.iter().map(scalar).collect());
+    match lines {
+        Some(lines) => lines.join("\n"),
+        None => serde_json::to_string_pretty(value).unwrap_or_default(),
+    }
+}
+
+/// The progress of `query --wait`.
+#[derive(Debug, Default)]
+struct WaitState {
+    consecutive_successes: u32,
+    attempts: u32,
+    /// The reason why the last result was unknown.
+    unknown_reason: Option<String>,
+}
+
+impl WaitState {
+    fn record(&mut self, outcome: Result<Evaluation, Failure>) {
+        self.attempts += 1;
+        let outcome = outcome.map_err(|failure| failure.to_string());
+        match outcome.and_then(|evaluation| evaluation.outcome) {
+            Ok(value) => {
+                self.unknown_reason = None;
+                let is_true = value == Value::Bool(true);
+                self.consecutive_successes = if is_true { self.consecutive_successes + 1 } else { 0 };
+            }
+            Err(reason) => {
+                self.consecutive_successes = 0;
+                self.unknown_reason = Some(reason);
+            }
+        }
+    }
+
+    fn describe(&self, successes: u32) -> String {
+        match (&self.unknown_reason, self.consecutive_successes) {
+            (Some(reason), _) => format!("unknown: {reason}"),
+            (None, 0) => "not true yet".to_owned(),
+            (None, count) => format!("{count} of {successes} consecutive checks were true"),
+        }
+    }
+}
+
+/// Runs `query --wait`.
+async fn wait(args: &QueryArgs, timeout: Duration, target: &Target, printer: Printer) -> ExitCode {
+    let expression = match compile_expression(&args.expression, true) {
+        Ok(expression) => expression,
+        Err(failure) => return exit_unknown(printer, &failure),
+    };
+    let deadline = Instant::now() + timeout;
+    let mut progress = Progress::start(format!("waiting for {}", args.expression));
+    let mut querier = None;
+    let mut state = WaitState::default();
+    while state.consecutive_successes < args.poll.successes {
+        if state.attempts > 0 && Instant::now() + args.poll.interval > deadline {
+            break;
+        }
+        if state.attempts > 0 {
+            tokio::time::sleep(args.poll.interval).await;
+        }
+        let outcome = poll_expression(&mut querier, &expression, &args.question, target);
+        match tokio::time::timeout_at(deadline, outcome).await {
+            Ok(outcome) => state.record(outcome),
+            Err(_) if state.attempts > 0 => break,
+            Err(_) => state.record(Err(Failure::invalid("timed out waiting for a response"))),
+        }
+        progress.set_message(state.describe(args.poll.successes));
+    }
+    let (outcome, exit_status) = match (&state.unknown_reason, state.consecutive_successes >= args.poll.successes) {
+        (_, true) => ("true", 0),
+        (None, false) => ("timed out", 1),
+        (Some(_), false) => ("unknown", 3),
+    };
+    progress.finish(&format!("{outcome}: {}", state.describe(args.poll.successes)));
+    let output = json!({"outcome": outcome, "asked": state.attempts, "reason": state.unknown_reason});
+    if !printer.is_human_readable()
+        && let Err(failure) = printer.print(&output, |_| String::new())
+    {
+        return exit_unknown(printer, &failure);
+    }
+    ExitCode::from(exit_status)
+}
+
+/// Evaluates `expression` once, reusing the previous connection unless it failed.
+async fn poll_expression(
+    querier: &mut Option<Querier>,
+    expression: &Expression,
+    args: &DataSourceArgs,
+    target: &Target,
+) -> Result<Evaluation, Failure> {
+    let mut connection = match querier.take() {
+        Some(connection) => connection,
+        None => Querier::new(args, target).await?,
+    };
+    let evaluation = connection.evaluate(expression).await?;
+    *querier = Some(connection);
+    Ok(evaluation)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn evaluation(outcome: Result<Value, &str>) -> Result<Evaluation, Failure> {
+        Ok(Evaluation {
+            outcome: outcome.map_err(str::to_owned),
+            queried: 1,
+            missing: Vec::new(),
+        })
+    }
+
+    #[test]
+    fn successes_must_be_consecutive() {
+        let mut state = WaitState::default();
+        let mut record = |outcome| {
+            state.record(evaluation(outcome));
+            (state.consecutive_successes, state.unknown_reason.is_some())
+        };
+        assert_eq!(record(Ok(json!(true))), (1, false));
+        assert_eq!(record(Ok(json!(true))), (2, false));
+        assert_eq!(record(Err("lb2 is gone")), (0, true));
+        assert_eq!(record(Ok(json!(true))), (1, false));
+        assert_eq!(record(Ok(json!(false))), (0, false));
+    }
+
+    #[test]
+    fn scalars_and_lists_are_printed_without_json_syntax() {
+        assert_eq!(format_value(&json!("a")), "a");
+        assert_eq!(format_value(&json!(7)), "7");
+        assert_eq!(format_value(&json!(["a", 1, true])), "a\n1\ntrue");
+        assert_eq!(
+            format_value(&json!([{"a": 1}])),
+            "[\n  {\n    \"a\": 1\n  }\n]"
+        );
+    }
+}

@@ -1,0 +1,105 @@
+//! Runs checks and queries against a fleet's agents or against standalone HAProxies.
+
+use hafleet_api::query::{self, QueryOptions};
+use hafleet_api::v1;
+use hafleet_api::v1::query_client::QueryClient;
+use hafleet_query::{Answer, InvalidResponseError, Check, Evaluation, Expression};
+use jiff::Timestamp;
+use tonic::transport::Channel;
+
+use super::args::DataSourceArgs;
+use super::standalone;
+use crate::client::{Client, into_message};
+use crate::failure::{Exit, Failure};
+use crate::options::Target;
+
+/// A client for checks and queries.
+pub(crate) enum Querier {
+    /// Sends requests to any agent, which queries the whole fleet.
+    Fleet {
+        client: Box<Client>,
+        query: Box<QueryClient<Channel>>,
+        options: QueryOptions,
+    },
+    /// Reads the statistics of standalone HAProxies and evaluates them locally.
+    Standalone(Box<DataSourceArgs>),
+}
+
+impl Querier {
+    /// Connects to the fleet, unless `--stats` names standalone HAProxies.
+    pub(super) async fn new(args: &DataSourceArgs, target: &Target) -> Result<Self, Failure> {
+        for stats_arg in &args.stats {
+            stats_arg.source()?;
+        }
+        if !args.stats.is_empty() {
+            return Ok(Self::Standalone(Box::new(args.clone())));
+        }
+        let options = QueryOptions {
+            allow_missing: args.allow_missing,
+            node_timeout: args.node_timeout,
+            max_age: args.max_age,
+        };
+        Self::connect(options, target).await
+    }
+
+    pub(crate) async fn connect(options: QueryOptions, target: &Target) -> Result<Self, Failure> {
+        Ok(Self::from_client(Client::connect(target).await?, options))
+    }
+
+    /// Wraps an existing connection.
+    pub(crate) fn from_client(client: Client, options: QueryOptions) -> Self {
+        Self::Fleet {
+            query: Box::new(query::client(client.channel.clone())),
+            client: Box::new(client),
+            options,
+        }
+    }
+
+    /// Runs `check` across all load balancers.
+    pub(crate) async fn check(&mut self, check: &Check) -> Result<Answer, Failure> {
+        match self {
+            Self::Fleet {
+                client,
+                query,
+                options,
+            } => {
+                let request = client.request(v1::CheckRequest {
+                    check: Some(check.clone()),
+                    terms: Some((*options).into()),
+                });
+                into_message(query.check(request).await)
+            }
+            Self::Standalone(args) => {
+                standalone::ensure_supported(check)?;
+                let responses = standalone::collect(&check.part_request(Timestamp::now()), args).await;
+                Ok(check.answer(&responses, args.allow_missing))
+            }
+        }
+    }
+
+    /// Evaluates `expression` across all load balancers.
+    pub(crate) async fn evaluate(
+        &mut self,
+        expression: &Expression,
+    ) -> Result<Evaluation, Failure> {
+        match self {
+            Self::Fleet {
+                client,
+                query,
+                options,
+            } => {
+                let request = client.request(v1::EvaluateRequest {
+                    expression: expression.source().to_owned(),
+                    terms: Some((*options).into()),
+                });
+                let evaluation = into_message(query.evaluate(request).await)?;
+                let evaluation = Evaluation::try_from(evaluation);
+                evaluation.map_err(|error: InvalidResponseError| Failure::new(Exit::Failed, error))
+            }
+            Self::Standalone(args) => {
+                let responses = standalone::collect(&expression.part_request(), args).await;
+                Ok(expression.answer(&responses, args.allow_missing))
+            }
+        }
+    }
+}

@@ -1,0 +1,303 @@
+//! Parses `--stats [NAME=]URL`, the location of a standalone HAProxy's statistics.
+
+use std::fmt;
+use std::path::{Path, PathBuf};
+use std::str::FromStr;
+
+use crate::failure::Failure;
+
+/// A load balancer that no agent manages.
+#[derive(Clone, PartialEq, Eq)]
+pub(crate) struct StatsSource {
+    /// The name shown in results. It never contains a password.
+    pub(crate) name: String,
+    pub(crate) location: StatsLocation,
+}
+
+/// The location from which statistics are read.
+#[derive(Clone, PartialEq, Eq)]
+pub(crate) enum StatsLocation {
+    Http(StatsPageUrl),
+    /// A stats socket on this machine.
+    Unix(PathBuf),
+    /// A stats socket over TCP, as `HOST:PORT`.
+    Tcp(String),
+    /// A saved statistics page.
+    File(PathBuf),
+}
+
+/// The URL of an HTTP statistics page.
+#[derive(Clone, PartialEq, Eq)]
+pub(crate) struct StatsPageUrl {
+    pub(crate) is_tls: bool,
+    pub(crate) host: String,
+    pub(crate) port: u16,
+    /// The path, including the `;csv` suffix that selects CSV output.
+    pub(crate) path: String,
+    /// The user and password from the URL.
+    pub(crate) credentials: Option<(String, String)>,
+}
+
+impl fmt::Debug for StatsSource {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_tuple("StatsSource").field(&self.name).finish()
+    }
+}
+
+/// An invalid `--stats` value.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(crate) struct SourceError(String);
+
+impl std::error::Error for SourceError {}
+
+impl fmt::Display for SourceError {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(
+            f,
+            "{}; expected http://HOST:PORT/PATH;csv, https://…, unix:/PATH, tcp://HOST:PORT, or the \
+             path of a file or socket",
+            self.0
+        )
+    }
+}
+
+/// A `--stats` argument whose parse error is deferred. If clap rejected the value, it would print all of it, including
+/// any password.
+#[derive(Debug, Clone)]
+pub(crate) struct StatsArg(Result<StatsSource, SourceError>);
+
+impl StatsArg {
+    /// Returns the parsed source.
+    ///
+    /// # Errors
+    /// Fails if the argument is invalid.
+    pub(crate) fn source(&self) -> Result<&StatsSource, Failure> {
+        let source = self.0.as_ref();
+        source.map_err(|error| Failure::invalid(format_args!("--stats: {error}")))
+    }
+}
+
+impl FromStr for StatsArg {
+    type Err = std::convert::Infallible;
+
+    fn from_str(text: &str) -> Result<Self, Self::Err> {
+        Ok(Self(text.parse()))
+    }
+}
+
+impl FromStr for StatsSource {
+    type Err = SourceError;
+
+    fn from_str(text: &str) -> Result<Self, SourceError> {
+        let (name, url) = match text.split_once('=') {
+            Some((name, url)) if is_name(name) => (Some(name), url),
+            _ => (None, text),
+        };
+        let location = parse_location(url)?;
+        let default_name = match &location {
+            StatsLocation::Http(page) => format!("{}:{}", bracketed(&page.host), page.port),
+            StatsLocation::Unix(path) | StatsLocation::File(path) => path.display().to_string(),
+            StatsLocation::Tcp(address) => address.clone(),
+        };
+        Ok(Self {
+            name: name.map_or(default_name, str::to_owned),
+            location,
+        })
+    }
+}
+
+fn is_name(text: &str) -> bool {
+    let is_name_char = |c: char| c.is_ascii_alphanumeric() || "-_.".contains(c);
+    !text.is_empty() && text.chars().all(is_name_char)
+}
+
+fn bracketed(host: &str) -> String {
+    if host.contains(':') {
+        format!("[{host}]")
+    } else {
+        host.to_owned()
+    }
+}
+
+fn parse_location(url: &str) -> Result<StatsLocation, SourceError> {
+    if let Some(rest) = url.strip_prefix("http://") {
+        return parse_page_url(rest, false).map(StatsLocation::Http);
+    }
+    if let Some(rest) = url.strip_prefix("https://") {
+        return parse_page_url(rest, true).map(StatsLocation::Http);
+    }
+    if let Some(rest) = url.strip_prefix("tcp:") {
+        let address = rest.trim_start_matches('/').to_owned();
+        let port = address
+            .rsplit_once(':')
+            .map(|(_, port)| port.parse::<u16>());
+        return match port {
+            Some(Ok(_)) => Ok(StatsLocation::Tcp(address)),
+            _ => Err(SourceError(format!("{address:?} has no port"))),
+        };
+    }
+    if let Some(path) = url.strip_prefix("unix:") {
+        let path = path.strip_prefix("//").unwrap_or(path);
+        return Ok(StatsLocation::Unix(path.into()));
+    }
+    let path = url.strip_prefix("file:").unwrap_or(url);
+    let path = path.strip_prefix("//").unwrap_or(path);
+    if path.is_empty() || path.contains("://") {
+        // Report only the scheme, because the rest may contain a password.
+        let scheme = path.split("://").next().unwrap_or_default();
+        return Err(SourceError(format!("unsupported scheme {scheme:?}")));
+    }
+    Ok(if is_socket(Path::new(path)) {
+        StatsLocation::Unix(path.into())
+    } else {
+        StatsLocation::File(path.into())
+    })
+}
+
+fn is_socket(path: &Path) -> bool {
+    use std::os::unix::fs::FileTypeExt as _;
+    std::fs::metadata(path).is_ok_and(|metadata| metadata.file_type().is_socket())
+}
+
+fn parse_page_url(rest: &str, is_tls: bool) -> Result<StatsPageUrl, SourceError> {
+    let host_start = host_offset(rest);
+    let (authority, path) = match rest[host_start..].find('/') {
+        Some(index) => rest.split_at(host_start + index),
+        None => (rest, "/"),
+    };
+    let (userinfo, address) = match authority.rsplit_once('@') {
+        Some((userinfo, address)) => (Some(userinfo), address),
+        None => (None, authority),
+    };
+    let credentials = userinfo.map(|credentials| {
+        let (user, password) = credentials.split_once(':').unwrap_or((credentials, ""));
+        (percent_decode(user), percent_decode(password))
+    });
+    let default_port = if is_tls { 443 } else { 80 };
+    let invalid = || SourceError(format!("invalid address {address:?}"));
+    let (host, port) = match address
+        .strip_prefix('[')
+        .and_then(|rest| rest.split_once(']'))
+    {
+        Some((host, port)) => (host, port.strip_prefix(':')),
+        None => match address.split_once(':') {
+            Some((host, port)) => (host, Some(port)),
+            None => (address, None),
+        },
+    };
+    let port = port.map_or(Ok(default_port), |port| port.parse().map_err(|_| invalid()))?;
+    if host.is_empty() || !path.bytes().all(|b| b.is_ascii_graphic()) {
+        return Err(invalid());
+    }
+    let path = if path.contains(";csv") {
+        path.to_owned()
+    } else {
+        format!("{path};csv")
+    };
+    Ok(StatsPageUrl {
+        is_tls,
+        host: host.to_owned(),
+        port,
+        path,
+        credentials,
+    })
+}
+
+/// Returns the offset of the host if the password contains an unescaped `/`, and otherwise 0.
+///
+/// Users often do not percent-encode passwords. The text before the first `/` then looks like `HOST:PORT` with an
+/// invalid port.
+fn host_offset(rest: &str) -> usize {
+    let first = rest.split('/').next().unwrap_or_default();
+    let port = first.rsplit_once(':').map(|(_, port)| port);
+    let is_address = port.is_none_or(|port| port.parse::<u16>().is_ok());
+    match rest.rfind('@') {
+        Some(index) if !first.contains('@') && !is_address => index + 1,
+        _ => 0,
+    }
+}
+
+/// Decodes percent-encoding (RFC 3986, section 2.1). Invalid escapes are left unchanged.
+fn percent_decode(text: &str) -> String {
+    let mut bytes = Vec::with_capacity(text.len());
+    let mut rest = text.as_bytes();
+    while let Some((first, tail)) = rest.split_first() {
+        let code = tail
+            .get(..2)
+            .and_then(|code| std::str::from_utf8(code).ok());
+        let code = code.and_then(|code| u8::from_str_radix(code, 16).ok());
+        match (first, code) {
+            (b'%', Some(byte)) => {
+                bytes.push(byte);
+                rest = tail.get(2..).unwrap_or_default();
+            }
+            _ => {
+                bytes.push(*first);
+                rest = tail;
+            }
+        }
+    }
+    String::from_utf8_lossy(&bytes).into_owned()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn parse(text: &str) -> StatsSource {
+        text.parse().unwrap()
+    }
+
+    #[test]
+    fn each_location_kind_is_parsed() {
+        let StatsLocation::Http(page) = parse("http://ada:p%40ss@lb1:8404/stats").location else {
+            panic!("expected an HTTP location");
+        };
+        assert_eq!(
+            (page.host.as_str(), page.port, page.path.as_str()),
+            ("lb1", 8404, "/stats;csv")
+        );
+        assert_eq!(page.credentials, Some(("ada".into(), "p@ss".into())));
+        let StatsLocation::Http(page) = parse("https://[2001:db8::1]/haproxy?stats;csv;norefresh").location
+        else {
+            panic!("expected an HTTP location");
+        };
+        assert_eq!(
+            (page.host.as_str(), page.port, page.is_tls),
+            ("2001:db8::1", 443, true)
+        );
+        assert_eq!(page.path, "/haproxy?stats;csv;norefresh");
+        assert!(parse("unix:/run/h.sock").location == StatsLocation::Unix("/run/h.sock".into()));
+        assert!(parse("tcp://127.0.0.1:9999").location == StatsLocation::Tcp("127.0.0.1:9999".into()));
+        assert!(parse("/tmp/no-such-file.csv").location == StatsLocation::File("/tmp/no-such-file.csv".into()));
+    }
+
+    #[test]
+    fn names_and_errors_omit_passwords() {
+        assert_eq!(parse("http://ada:secret@lb1:8404/stats").name, "lb1:8404");
+        let StatsLocation::Http(page) = parse("http://ada:s3/cr@t@lb1:8404/stats").location else {
+            panic!("expected an HTTP location");
+        };
+        assert_eq!(page.credentials, Some(("ada".to_owned(), "s3/cr@t".to_owned())));
+        let arg = "http://ada:s3cret@lb1:port/stats".parse::<StatsArg>().unwrap();
+        let error = arg.source().unwrap_err().to_string();
+        assert!(!error.contains("s3cret"), "{error}");
+        assert_eq!(parse("edge=http://ada:secret@lb1/stats").name, "edge");
+        assert!(!format!("{:?}", parse("http://ada:secret@lb1/")).contains("secret"));
+        for text in [
+            "ftp://ada:secret@lb1/x",
+            "http://ada:secret@lb1:x/",
+            "http://ada:secret@/",
+        ] {
+            let error = text.parse::<StatsSource>().unwrap_err().to_string();
+            assert!(!error.contains("secret"), "{error}");
+        }
+    }
+
+    #[test]
+    fn invalid_locations_are_rejected() {
+        for text in ["", "tcp://host", "http://:80/", "x://y"] {
+            assert!(text.parse::<StatsSource>().is_err(), "{text}");
+        }
+    }
+}

@@ -1,0 +1,92 @@
+//! Collects the data for checks and queries from HAProxies that no agent manages.
+
+use std::time::{Duration, SystemTime};
+
+use futures_util::future::join_all;
+use hafleet_query::v1::NodePart;
+use hafleet_query::{GatheredParts, Check, Missing, ProcessInfo, NodeReading, RowKind, Statistics, PartRequest};
+
+use super::args::DataSourceArgs;
+use super::source::{StatsLocation, StatsSource};
+use super::transport::{self, HttpsTrust};
+use crate::failure::Failure;
+
+/// Rejects checks that cannot be evaluated from statistics alone.
+pub(super) fn ensure_supported(check: &Check) -> Result<(), Failure> {
+    match check {
+        Check::Converged(_) => Err(Failure::invalid(
+            "standalone HAProxies have no shared spec; query a fleet with --endpoint",
+        )),
+        Check::Certificates(_) => Err(Failure::invalid(
+            "HAProxy statistics contain no certificates; query a fleet with --endpoint",
+        )),
+        Check::Health(_) | Check::Security(_) => Err(Failure::invalid(
+            "this check requires agents; query a fleet with --endpoint",
+        )),
+        _ => Ok(()),
+    }
+}
+
+/// Reads the required data from all sources concurrently.
+pub(super) async fn collect(selection: &PartRequest, args: &DataSourceArgs) -> GatheredParts {
+    let trust = HttpsTrust::new(args.stats_ca.as_deref());
+    let sources = args.stats.iter();
+    let sources: Vec<_> = sources.filter_map(|stats_arg| stats_arg.source().ok()).collect();
+    let parts = sources.iter().map(|source| {
+        let reading = read(source, selection, &trust);
+        tokio::time::timeout(args.node_timeout, reading)
+    });
+    let mut responses = GatheredParts::default();
+    for (source, part) in sources.iter().zip(join_all(parts).await) {
+        let timed_out = || {
+            Err(format!(
+                "no response within {} ms",
+                args.node_timeout.as_millis()
+            ))
+        };
+        match part.unwrap_or_else(|_| timed_out()) {
+            Ok(reading) => responses.parts.push(selection.extract(&reading)),
+            Err(reason) => responses.missing.push(Missing {
+                node_id: source.name.clone(),
+                reason,
+            }),
+        }
+    }
+    responses.no_older_than(args.max_age)
+}
+
+async fn read(source: &StatsSource, selection: &PartRequest, trust: &HttpsTrust) -> Result<NodeReading, String> {
+    let mut age = Duration::ZERO;
+    let mut info = String::new();
+    let page = match &source.location {
+        StatsLocation::Http(page) => transport::fetch_stats_page(page, trust).await?,
+        StatsLocation::File(path) => {
+            let (text, modified) = transport::read_file(path).await?;
+            age = SystemTime::now().duration_since(modified).unwrap_or_default();
+            text
+        }
+        StatsLocation::Unix(_) | StatsLocation::Tcp(_) => {
+            if selection.needs_info() {
+                info = transport::run_socket_command(&source.location, "show info").await?;
+            }
+            let mask: u8 = selection.kinds().into_iter().map(RowKind::mask).sum();
+            // If no rows are needed, request the frontends to verify that HAProxy responds.
+            let command = format!("show stat -1 {} -1", if mask == 0 { 1 } else { mask });
+            transport::run_socket_command(&source.location, &command).await?
+        }
+    };
+    let statistics = Statistics::parse(&page);
+    Ok(NodeReading {
+        node: NodePart {
+            node_id: source.name.clone(),
+            ..NodePart::default()
+        },
+        statistics: statistics
+            .map_err(|error| format!("cannot parse the statistics: {error}"))?,
+        info: ProcessInfo::parse(&info),
+        certificates: Vec::new(),
+        problems: None,
+        counters: None,
+        age,
+    })
+}

@@ -1,0 +1,133 @@
+//! The fleet operations of a roll: reading server states, running safety checks and setting overrides. If an agent
+//! fails during the roll, the client reconnects to another endpoint.
+
+use std::time::Duration;
+
+use hafleet_api::query::QueryOptions;
+use hafleet_api::v1::{self, ServerState};
+use hafleet_query::{Answer, Check, Expression};
+use tokio::time::Instant;
+
+use super::snapshot::{self, BackendSnapshot};
+use crate::client::{Client, into_message};
+use crate::commands::queries::querier::Querier;
+use crate::failure::{Exit, Failure};
+use crate::options::Target;
+
+/// The time for which a write is retried while the fleet is unreachable.
+const WRITE_TIMEOUT: Duration = Duration::from_secs(30);
+const RETRY_DELAY: Duration = Duration::from_millis(500);
+
+/// A reconnecting fleet client for one backend.
+pub(super) struct FleetClient<'a> {
+    target: &'a Target,
+    backend: &'a str,
+    options: QueryOptions,
+    query: Expression,
+    querier: Option<Querier>,
+    comment: String,
+}
+
+impl<'a> FleetClient<'a> {
+    pub(super) fn new(
+        backend: &'a str,
+        allow_missing: u32,
+        target: &'a Target,
+    ) -> Result<Self, Failure> {
+        let options = QueryOptions {
+            allow_missing,
+            ..QueryOptions::default()
+        };
+        Ok(Self {
+            target,
+            backend,
+            options,
+            query: snapshot::snapshot_query(backend)?,
+            querier: None,
+            comment: String::new(),
+        })
+    }
+
+    /// Sets the comment that tells other operators why a server is out of service.
+    pub(super) fn set_comment(&mut self, comment: String) {
+        self.comment = comment;
+    }
+
+    pub(super) async fn fleet_name(&self) -> Result<String, Failure> {
+        let mut client = Client::connect(self.target).await?;
+        let request = client.request(v1::GetStatusRequest {});
+        Ok(into_message(client.admin.get_status(request).await)?.fleet)
+    }
+
+    async fn take_querier(&mut self) -> Result<Querier, Failure> {
+        match self.querier.take() {
+            Some(querier) => Ok(querier),
+            None => Querier::connect(self.options, self.target).await,
+        }
+    }
+
+    /// Queries the current state of the backend's servers on all load balancers.
+    pub(super) async fn snapshot(&mut self) -> Result<BackendSnapshot, Failure> {
+        let mut querier = self.take_querier().await?;
+        let evaluation = querier.evaluate(&self.query).await?;
+        self.querier = Some(querier);
+        let missing = evaluation.missing.iter();
+        let missing = missing.map(|missing| format!("\n{}: {}", missing.node_id, missing.reason));
+        let missing: String = missing.collect();
+        let value = evaluation
+            .outcome
+            .map_err(|reason| Failure::new(Exit::Refused, format!("{reason}{missing}")))?;
+        BackendSnapshot::from_value(value).ok_or_else(|| {
+            let message = "the agent's response has an unexpected format; check that the agent and the CLI have the same version";
+            Failure::new(Exit::Failed, message)
+        })
+    }
+
+    /// Runs `check` across all load balancers.
+    pub(super) async fn check(&mut self, check: &Check) -> Result<Answer, Failure> {
+        let mut querier = self.take_querier().await?;
+        let result = querier.check(check).await?;
+        self.querier = Some(querier);
+        Ok(result)
+    }
+
+    /// Fetches the overrides of the backend's servers.
+    pub(super) async fn server_overrides(&self) -> Result<Vec<v1::ServerOverride>, Failure> {
+        let mut client = Client::connect(self.target).await?;
+        let request = client.request(v1::ListOverridesRequest {});
+        let mut servers = into_message(client.admin.list_overrides(request).await)?.servers;
+        servers.retain(|server| server.backend == self.backend);
+        Ok(servers)
+    }
+
+    /// Sets a server's state, and retries while the fleet is unreachable. Succeeds only if a quorum stores the
+    /// override.
+    pub(super) async fn set_state(&self, server: &str, state: ServerState) -> Result<(), Failure> {
+        let deadline = Instant::now() + WRITE_TIMEOUT;
+        loop {
+            match self.try_set_state(server, state).await {
+                Err(failure) if failure.exit == Exit::Unreachable && Instant::now() < deadline => {
+                    tokio::time::sleep(RETRY_DELAY).await;
+                }
+                result => return result,
+            }
+        }
+    }
+
+    async fn try_set_state(&self, server: &str, state: ServerState) -> Result<(), Failure> {
+        let mut client = Client::connect(self.target).await?;
+        let request = client.request(v1::SetServerStateRequest {
+            backend: self.backend.to_owned(),
+            server: server.to_owned(),
+            state: state.into(),
+            lasting: None,
+            comment: self.comment.clone(),
+            force_without_majority: false,
+        });
+        let response = into_message(client.admin.set_server_state(request).await)?;
+        if response.committed {
+            return Ok(());
+        }
+        Failure::not_committed(response.stored_by.len(), response.known_nodes, false)
+    }
+}

@@ -1,0 +1,256 @@
+//! A snapshot of a backend's servers on all load balancers, with the predicates that a roll needs. Performs no I/O.
+
+use std::collections::BTreeMap;
+
+use hafleet_query::Expression;
+use serde::Deserialize;
+use serde_json::Value;
+
+use crate::failure::Failure;
+
+/// The state of one backend's servers on all load balancers.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub(super) struct BackendSnapshot {
+    /// The server names in configuration order, with active servers before backups.
+    order: Vec<String>,
+    /// The number of active (non-backup) servers.
+    active_count: usize,
+    lb_count: usize,
+    /// The states, keyed by server and then by load balancer.
+    servers: BTreeMap<String, BTreeMap<String, ObservedServer>>,
+}
+
+/// The state of a server on one load balancer.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Deserialize)]
+struct ObservedServer {
+    state: String,
+    /// The number of current and queued sessions.
+    sessions: u64,
+    /// Whether recent health checks have failed.
+    is_failing: bool,
+    address: String,
+}
+
+#[derive(Deserialize)]
+struct LoadBalancerRow {
+    id: String,
+    servers: Vec<ServerRow>,
+}
+
+#[derive(Deserialize)]
+struct ServerRow {
+    name: String,
+    is_backup: bool,
+    #[serde(flatten)]
+    observed: ObservedServer,
+}
+
+impl ObservedServer {
+    fn takes_traffic(&self) -> bool {
+        matches!(self.state.as_str(), "up" | "going_down" | "unchecked")
+    }
+
+    fn is_up(&self) -> bool {
+        matches!(self.state.as_str(), "up" | "unchecked")
+    }
+}
+
+/// Builds the expression whose result [`BackendSnapshot::from_value`] parses.
+pub(super) fn snapshot_query(backend: &str) -> Result<Expression, Failure> {
+    let name = Value::from(backend).to_string();
+    let is_failing = "has(s.check_health) && has(s.check_rise) && has(s.check_fall) \
+        && s.check_health < s.check_rise + s.check_fall - 1";
+    let text = format!(
+        "lbs.map(lb, {{'id': lb.id, 'servers': lb.servers.filter(s, s.backend == {name}).map(s, \
+         {{'name': s.name, 'is_backup': s.backup, 'state': s.state, 'sessions': s.scur + s.qcur, \
+         'is_failing': {is_failing}, 'address': has(s.addr) ? s.addr : ''}})}})"
+    );
+    Expression::compile(&text).map_err(Failure::invalid)
+}
+
+impl BackendSnapshot {
+    /// Parses the result of [`snapshot_query`]. Returns `None` if it has an unexpected shape.
+    pub(super) fn from_value(value: Value) -> Option<Self> {
+        let lbs: Vec<LoadBalancerRow> = serde_json::from_value(value).ok()?;
+        let mut snapshot = Self {
+            lb_count: lbs.len(),
+            ..Self::default()
+        };
+        let mut backups = Vec::new();
+        for lb in lbs {
+            for row in lb.servers {
+                if !snapshot.servers.contains_key(&row.name) {
+                    let order = match row.is_backup {
+                        true => &mut backups,
+                        false => &mut snapshot.order,
+                    };
+                    order.push(row.name.clone());
+                }
+                let by_lb = snapshot.servers.entry(row.name).or_default();
+                by_lb.insert(lb.id.clone(), row.observed);
+            }
+        }
+        snapshot.active_count = snapshot.order.len();
+        snapshot.order.append(&mut backups);
+        Some(snapshot)
+    }
+
+    /// Returns all server names in the order in which they are rolled.
+    pub(super) fn names(&self) -> &[String] {
+        &self.order
+    }
+
+    pub(super) fn active_count(&self) -> u32 {
+        u32::try_from(self.active_count).unwrap_or(u32::MAX)
+    }
+
+    /// Returns whether any load balancer has `server`.
+    pub(super) fn contains(&self, server: &str) -> bool {
+        self.servers.contains_key(server)
+    }
+
+    fn observations<'a>(&'a self, server: &str) -> impl Iterator<Item = (&'a String, &'a ObservedServer)> + use<'a> {
+        self.servers.get(server).into_iter().flatten()
+    }
+
+    /// Returns the host and port of `server`, or empty strings if no load balancer reports them.
+    pub(super) fn address(&self, server: &str) -> (String, String) {
+        let address = self.observations(server).find(|(_, observed)| !observed.address.is_empty());
+        let address = address.map(|(_, observed)| observed.address.as_str());
+        let (host, port) = address
+            .and_then(|text| text.rsplit_once(':'))
+            .unwrap_or(("", ""));
+        let host = host.trim_start_matches('[').trim_end_matches(']');
+        (host.to_owned(), port.to_owned())
+    }
+
+    /// Returns whether no load balancer includes `server` in load balancing.
+    pub(super) fn is_out_of_rotation(&self, server: &str) -> bool {
+        self.observations(server).all(|(_, observed)| !observed.takes_traffic())
+    }
+
+    /// Returns the load balancers on which `server` is not in maintenance, and so can still receive sticky sessions.
+    pub(super) fn not_in_maintenance_on(&self, server: &str) -> Vec<&str> {
+        let matching = self
+            .observations(server)
+            .filter(|(_, observed)| observed.state != "maintenance");
+        matching.map(|(lb, _)| lb.as_str()).collect()
+    }
+
+    /// Returns the load balancers on which `server` is in maintenance, and so is not health-checked.
+    pub(super) fn in_maintenance_on(&self, server: &str) -> Vec<&str> {
+        let matching = self
+            .observations(server)
+            .filter(|(_, observed)| observed.state == "maintenance");
+        matching.map(|(lb, _)| lb.as_str()).collect()
+    }
+
+    /// Returns the load balancers that still send traffic to `server`.
+    pub(super) fn in_rotation_on(&self, server: &str) -> Vec<&str> {
+        let sending = self.observations(server).filter(|(_, observed)| observed.takes_traffic());
+        sending.map(|(lb, _)| lb.as_str()).collect()
+    }
+
+    /// Returns the current and queued sessions of `server`, summed over all load balancers.
+    pub(super) fn sessions(&self, server: &str) -> u64 {
+        self.observations(server).map(|(_, observed)| observed.sessions).sum()
+    }
+
+    /// Returns the load balancers on which the health checks of `server` are failing.
+    pub(super) fn failing_on(&self, server: &str) -> Vec<&str> {
+        let failing = self.observations(server).filter(|(_, observed)| observed.is_failing);
+        failing.map(|(lb, _)| lb.as_str()).collect()
+    }
+
+    /// Returns the load balancers on which `server` is up.
+    pub(super) fn up_on(&self, server: &str) -> Vec<&str> {
+        let up = self.observations(server).filter(|(_, observed)| observed.is_up());
+        up.map(|(lb, _)| lb.as_str()).collect()
+    }
+
+    /// Returns whether `server` is up on every load balancer.
+    pub(super) fn is_up(&self, server: &str) -> bool {
+        self.lb_count > 0 && self.up_on(server).len() == self.lb_count
+    }
+
+    /// Returns whether `server` was deliberately taken out of service on any load balancer.
+    pub(super) fn is_taken_out(&self, server: &str) -> bool {
+        let is_deliberate = |state: &str| matches!(state, "draining" | "maintenance" | "stopping");
+        self.observations(server).any(|(_, observed)| is_deliberate(&observed.state))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::json;
+
+    use super::*;
+
+    fn row(name: &str, state: &str, sessions: u64, is_failing: bool) -> Value {
+        json!({
+            "name": name,
+            "is_backup": name == "b1",
+            "state": state,
+            "sessions": sessions,
+            "is_failing": is_failing,
+            "address": "10.0.0.5:8080",
+        })
+    }
+
+    fn sample_snapshot() -> BackendSnapshot {
+        let value = json!([
+            {"id": "lb1", "servers": [
+                row("b1", "up", 0, false),
+                row("s1", "up", 3, false),
+                row("s2", "draining", 1, true),
+            ]},
+            {"id": "lb2", "servers": [
+                row("b1", "up", 0, false),
+                row("s1", "going_down", 4, true),
+                row("s2", "down", 0, false),
+            ]},
+        ]);
+        BackendSnapshot::from_value(value).unwrap()
+    }
+
+    #[test]
+    fn states_are_aggregated_across_load_balancers() {
+        let snapshot = sample_snapshot();
+        assert_eq!(snapshot.names(), ["s1", "s2", "b1"]);
+        assert!(!snapshot.is_up("s1") && snapshot.is_up("b1") && !snapshot.is_up("nobody"));
+        assert!(snapshot.contains("b1") && !snapshot.contains("nobody"));
+        assert_eq!((snapshot.active_count(), snapshot.not_in_maintenance_on("s2")), (2, vec!["lb1", "lb2"]));
+        assert!(!snapshot.is_out_of_rotation("s1") && snapshot.is_out_of_rotation("s2"));
+        assert!(snapshot.is_taken_out("s2") && !snapshot.is_taken_out("s1"));
+        assert_eq!((snapshot.sessions("s1"), snapshot.sessions("s2")), (7, 1));
+        assert_eq!(snapshot.in_rotation_on("s1"), ["lb1", "lb2"]);
+        assert_eq!(
+            (snapshot.up_on("s1"), snapshot.failing_on("s1")),
+            (vec!["lb1"], vec!["lb2"])
+        );
+        assert_eq!(snapshot.address("s1"), ("10.0.0.5".into(), "8080".into()));
+    }
+
+    #[test]
+    fn server_missing_on_one_load_balancer_is_not_up() {
+        let value = json!([
+            {"id": "lb1", "servers": [row("s1", "up", 0, false)]},
+            {"id": "lb2", "servers": []},
+        ]);
+        let snapshot = BackendSnapshot::from_value(value).unwrap();
+        assert!(!snapshot.is_up("s1"));
+        assert!(!BackendSnapshot::default().is_up("s1"));
+    }
+
+    #[test]
+    fn query_compiles_and_malformed_results_are_rejected() {
+        assert!(snapshot_query("a\"b'").is_ok());
+        for value in [
+            json!(1),
+            json!([{}]),
+            json!([{"id": "lb1", "servers": [{"name": "s1"}]}]),
+        ] {
+            assert_eq!(BackendSnapshot::from_value(value), None);
+        }
+    }
+}

@@ -1,0 +1,183 @@
+//! `hafleet server list [BACKEND]`: shows each server's state, the time in that state, and its last health check.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use hafleet_api::query::QueryOptions;
+use hafleet_kit::display;
+use hafleet_query::Overview;
+use hafleet_query::overview::ServerView;
+use serde::Serialize;
+
+use super::queries::querier::Querier;
+use crate::args::ServersArgs;
+use crate::failure::Failure;
+use crate::options::Target;
+use crate::print::{self, Printer, Tone, plain};
+
+/// The time that each load balancer has to respond.
+const NODE_TIMEOUT: Duration = Duration::from_secs(5);
+
+/// The state of a server on one load balancer.
+#[derive(Debug, Clone, Serialize)]
+struct ServerReport {
+    load_balancer: String,
+    backend: String,
+    server: String,
+    /// HAProxy's status, such as `UP`.
+    status: String,
+    /// The number of seconds since the last state change.
+    seconds: String,
+    /// The result of the last health check, or empty if the server has no check.
+    check: String,
+}
+
+/// Queries the backends and servers of all load balancers, and warns about each load balancer that does not respond.
+pub(super) async fn overview(target: &Target) -> Result<Overview, Failure> {
+    let options = QueryOptions {
+        allow_missing: u32::MAX,
+        node_timeout: NODE_TIMEOUT,
+        ..QueryOptions::default()
+    };
+    let mut querier = Querier::connect(options, target).await?;
+    let expression = Overview::query().map_err(Failure::invalid)?;
+    let evaluation = querier.evaluate(&expression).await?;
+    for missing in &evaluation.missing {
+        print::note(&format!("no data from {}: {}", missing.node_id, missing.reason));
+    }
+    Overview::from_evaluation(evaluation).map_err(Failure::invalid)
+}
+
+/// Lists the servers of one backend, or of all backends.
+pub(crate) async fn run(
+    args: &ServersArgs,
+    target: &Target,
+    printer: Printer,
+) -> Result<(), Failure> {
+    let overview = overview(target).await?;
+    let nodes = overview.nodes.into_iter();
+    let reports = nodes.flat_map(|node| {
+        let servers = node.servers.into_iter();
+        servers.map(move |view| server_report(&node.id, view))
+    });
+    let mut reports: Vec<_> = reports.collect();
+    if let Some(backend) = &args.backend {
+        let known: Vec<_> = reports.iter().map(|report| report.backend.clone()).collect();
+        reports.retain(|report| report.backend == *backend);
+        if reports.is_empty() {
+            return Err(unknown_backend_error(backend, known));
+        }
+    }
+    printer.print(&reports, |reports| format_servers(reports))
+}
+
+fn server_report(load_balancer: &str, view: ServerView) -> ServerReport {
+    ServerReport {
+        load_balancer: load_balancer.to_owned(),
+        backend: view.backend,
+        server: view.name,
+        status: view.status,
+        seconds: view.seconds.to_string(),
+        check: view.detail,
+    }
+}
+
+fn unknown_backend_error(backend: &str, mut known: Vec<String>) -> Failure {
+    known.sort_unstable();
+    known.dedup();
+    let nearest = known.iter().max_by(|a, b| {
+        let similarity = |name: &str| strsim::jaro_winkler(name, backend);
+        similarity(a).total_cmp(&similarity(b))
+    });
+    let hint = nearest.map_or("no backend has servers".to_owned(), |nearest| {
+        format!("did you mean {nearest:?}?")
+    });
+    Failure::invalid(format!(
+        "backend {backend:?} does not exist or has no servers; {hint}"
+    ))
+}
+
+/// Formats one row per server, or one row per state if the load balancers disagree.
+fn format_servers(reports: &[ServerReport]) -> String {
+    let server_key = |report: &ServerReport| (report.backend.clone(), report.server.clone());
+    let mut counts: BTreeMap<_, usize> = BTreeMap::new();
+    let mut groups: BTreeMap<_, Vec<&ServerReport>> = BTreeMap::new();
+    for report in reports {
+        *counts.entry(server_key(report)).or_default() += 1;
+        groups
+            .entry((server_key(report), &report.status))
+            .or_default()
+            .push(report);
+    }
+    let rows = groups.into_iter().map(|((server, status), group)| {
+        let longest = group
+            .iter()
+            .filter_map(|report| report.seconds.parse().ok())
+            .max();
+        let duration = longest.map_or("-".to_owned(), display::format_seconds);
+        let seen_by: Vec<_> = group
+            .iter()
+            .map(|report| report.load_balancer.as_str())
+            .collect();
+        let seen_by = match counts.get(&server) == Some(&group.len()) {
+            true => "all".to_owned(),
+            false => seen_by.join(", "),
+        };
+        let tone = match status.as_str() {
+            "UP" => Tone::Good,
+            status if status.starts_with("DOWN") => Tone::Bad,
+            _ => Tone::Warning,
+        };
+        let check = group
+            .first()
+            .map(|report| report.check.clone())
+            .unwrap_or_default();
+        vec![
+            plain(format!("{}/{}", server.0, server.1)),
+            (status.clone(), tone),
+            plain(duration),
+            plain(seen_by),
+            plain(check),
+        ]
+    });
+    print::table(
+        &["server", "state", "duration", "seen by", "last check"],
+        rows.collect(),
+    )
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn report(load_balancer: &str, status: &str) -> ServerReport {
+        let view = ServerView {
+            backend: "site".into(),
+            name: "s1".into(),
+            status: status.into(),
+            seconds: 300,
+            detail: "Layer4 connection problem: Connection refused".into(),
+            ..ServerView::default()
+        };
+        server_report(load_balancer, view)
+    }
+
+    #[test]
+    fn server_has_one_row_per_distinct_state() {
+        let output = format_servers(&[report("lb1", "DOWN"), report("lb2", "DOWN")]);
+        assert!(
+            output.contains("Layer4 connection problem: Connection refused"),
+            "{output}"
+        );
+        assert!(output.contains(" all "), "{output}");
+        assert_eq!(output.lines().count(), 2, "{output}");
+        let output = format_servers(&[report("lb1", "DOWN"), report("lb2", "UP")]);
+        assert_eq!(output.lines().count(), 3, "{output}");
+    }
+
+    #[test]
+    fn unknown_backend_suggests_closest_name() {
+        let output = unknown_backend_error("sight", vec!["site".into(), "api".into()]).to_string();
+        assert!(output.contains("did you mean \"site\"?"), "{output}");
+    }
+}

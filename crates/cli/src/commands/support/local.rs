@@ -1,0 +1,176 @@
+//! Collects diagnostics from the local machine: the agent's configuration and log, and HAProxy's state. Works without a
+//! running agent.
+
+use std::fs;
+use std::path::{Path, PathBuf};
+use std::process::{Command, Stdio};
+use std::time::Duration;
+
+use hafleet_agent::{StandaloneMarker, Config};
+use hafleet_haproxy::{Binary, RuntimeSocket, runtime};
+
+use super::Bundle;
+use super::redact::Redactor;
+use crate::systemd;
+
+const LOG_SINCE: &str = "-6 hours";
+/// The maximum number of log lines. The most recent lines are kept.
+const MAX_LOG_LINES: &str = "20000";
+const RUNTIME_API_TIMEOUT: Duration = Duration::from_secs(5);
+
+/// Adds version information, the agent's log and configuration, and haproxy.cfg. `config` is the parsed file at `path`,
+/// if it is valid.
+pub(super) async fn collect(
+    path: &Path,
+    config: Option<&Config>,
+    redactor: &mut Redactor,
+    bundle: &mut Bundle,
+) {
+    bundle.add(
+        "versions.txt",
+        "versions of hafleet, HAProxy, the kernel and the distribution",
+        Ok::<_, String>(versions(config).await),
+    );
+    if !path.exists() {
+        let reason = format!(
+            "{} does not exist; run this command on a load balancer to include its log and files",
+            path.display()
+        );
+        return bundle.add_missing("the local agent", reason);
+    }
+    let file = read(path).and_then(|text| redactor.redact_agent_config(&text, config.is_some()));
+    bundle.add("agent.toml", "the agent configuration", file);
+    bundle.add("log.txt", "the agent's log for the last 6 hours", read_journal());
+    if let Some(config) = config.filter(|config| !config.witness) {
+        let default_path = || {
+            config
+                .haproxy
+                .files_in(&config.data_dir)
+                .join("haproxy.cfg")
+        };
+        let running = config.haproxy.config_file.clone().unwrap_or_else(default_path);
+        let running = read(&running).map(|text| redactor.redact_haproxy_config(&text));
+        bundle.add("haproxy.cfg", "the local HAProxy configuration", running);
+    }
+}
+
+fn read(path: &Path) -> Result<String, String> {
+    fs::read_to_string(path).map_err(|error| format!("{}: {error}", path.display()))
+}
+
+async fn versions(config: Option<&Config>) -> String {
+    let configured = config.and_then(|config| config.haproxy.binary.as_deref());
+    let haproxy = match Binary::find(configured).await {
+        Ok(binary) => format!("{} ({})", binary.version, binary.path.display()),
+        Err(error) => error.to_string(),
+    };
+    let system = rustix::system::uname();
+    let kernel = [
+        system.sysname(),
+        system.release(),
+        system.version(),
+        system.machine(),
+    ];
+    let kernel = kernel.map(|part| part.to_string_lossy().into_owned());
+    let release = fs::read_to_string("/etc/os-release").unwrap_or_default();
+    let distribution = release
+        .lines()
+        .find_map(|line| line.strip_prefix("PRETTY_NAME="));
+    format!(
+        "hafleet       {}\nHAProxy       {haproxy}\nkernel        {}\ndistribution  {}",
+        env!("CARGO_PKG_VERSION"),
+        kernel.join(" "),
+        distribution.unwrap_or("unknown").trim_matches('"'),
+    )
+}
+
+/// Reads the agent's recent log from the systemd journal.
+fn read_journal() -> Result<String, String> {
+    let mut journal = Command::new("journalctl");
+    journal.args([
+        "--unit",
+        systemd::AGENT_UNIT,
+        "--since",
+        LOG_SINCE,
+        "--lines",
+        MAX_LOG_LINES,
+    ]);
+    journal.args(["--output", "short-iso", "--no-pager", "--quiet"]);
+    let output = journal.stdin(Stdio::null()).output();
+    let output = output.map_err(|error| format!("journalctl: {error}"))?;
+    if output.stdout.is_empty() {
+        let stderr = String::from_utf8_lossy(&output.stderr);
+        return Err(format!(
+            "no journal entries of {} are visible; run as root, or attach the log if it is stored elsewhere\n{stderr}",
+            systemd::AGENT_UNIT
+        )
+        .trim()
+        .to_owned());
+    }
+    Ok(String::from_utf8_lossy(&output.stdout).into_owned())
+}
+
+/// Adds the state of the agent's service and HAProxy's statistics. Used if the agent does not respond.
+pub(super) async fn collect_without_agent(config: &Config, bundle: &mut Bundle) {
+    let unit = [
+        "ActiveState",
+        "SubState",
+        "Result",
+        "NRestarts",
+        "StatusText",
+    ];
+    let unit = unit.map(|name| format!("{name}={}", systemd::property(systemd::AGENT_UNIT, name)));
+    let standalone = StandaloneMarker::read(config);
+    let standalone = standalone.map(|standalone| format!("\nthe agent is managing HAProxy without the fleet: {}", standalone.reason));
+    let agent = format!("{}{}", unit.join("\n"), standalone.unwrap_or_default());
+    bundle.add(
+        "agent.txt",
+        "the state of the agent's service",
+        Ok::<_, String>(agent),
+    );
+    if config.witness {
+        return;
+    }
+    for (name, description, command) in [
+        (
+            "info.txt",
+            "`show info` from the local HAProxy",
+            ["show", "info"],
+        ),
+        (
+            "stat.csv",
+            "`show stat` from the local HAProxy",
+            ["show", "stat"],
+        ),
+    ] {
+        bundle.add(name, description, query_haproxy(&config.haproxy.runtime_dir, &command).await);
+    }
+}
+
+/// Runs a Runtime API command on the newest HAProxy that responds on a socket in `directory`.
+async fn query_haproxy(directory: &Path, tokens: &[&str]) -> Result<String, String> {
+    let command = runtime::Command::new(tokens).map_err(|error| error.to_string())?;
+    let mut reason = format!("no HAProxy socket in {}", directory.display());
+    for path in sockets(directory) {
+        let socket = RuntimeSocket::new(&path).with_timeout(RUNTIME_API_TIMEOUT);
+        match socket.query(&command).await {
+            Ok(response) => return Ok(response),
+            Err(error) => reason = format!("{}: {error}", path.display()),
+        }
+    }
+    Err(reason)
+}
+
+/// Returns the Runtime API sockets in `directory`, named `haproxy-N.sock`, in descending order of N.
+fn sockets(directory: &Path) -> Vec<PathBuf> {
+    let entries = fs::read_dir(directory).into_iter().flatten().flatten();
+    let mut sockets: Vec<_> = entries
+        .filter_map(|entry| {
+            let name = entry.file_name().into_string().ok()?;
+            let number = name.strip_prefix("haproxy-")?.strip_suffix(".sock")?;
+            Some((number.parse::<u64>().ok()?, entry.path()))
+        })
+        .collect();
+    sockets.sort_unstable_by(|a, b| b.cmp(a));
+    sockets.into_iter().map(|(_, path)| path).collect()
+}

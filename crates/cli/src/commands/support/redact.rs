@@ -1,0 +1,375 @@
+//! Redacts secrets from specs, HAProxy configuration and the agent configuration for the support bundle.
+//!
+//! Redaction uses an allowlist: an unknown HAProxy directive keeps only its first token. Values from positions that are
+//! meant for secrets are also removed from all other files, because HAProxy quotes rejected tokens in its error
+//! messages.
+
+use std::collections::BTreeSet;
+
+use aho_corasick::{AhoCorasick, MatchKind};
+use hafleet_haproxy::text::{is_section_keyword, split};
+use hafleet_model::spec;
+use serde_json::Value;
+use toml_edit::{DocumentMut, Item, TableLike};
+
+/// The placeholder for a redacted value.
+const REDACTED: &str = "(redacted)";
+
+/// The maps of a spec whose values are free-form and may be secret, such as passwords, headers and variables.
+const SECRET_MAPS: [&str; 9] = [
+    "users",
+    "set",
+    "add",
+    "headers",
+    "query",
+    "response_headers",
+    "error_pages",
+    "files",
+    "vars",
+];
+
+/// The fields of a spec that contain HAProxy configuration text.
+const HAPROXY_TEXT_FIELDS: [&str; 3] = ["raw", "template", "haproxy_cfg"];
+
+/// The HAProxy directives that contain no secrets, and are kept in full.
+const SAFE_DIRECTIVES: [&str; 34] = [
+    "accepted_payload_size",
+    "backlog",
+    "balance",
+    "bind",
+    "capture",
+    "chroot",
+    "close-spread-time",
+    "compression",
+    "cpu-map",
+    "daemon",
+    "default_backend",
+    "disabled",
+    "enabled",
+    "fullconn",
+    "grace",
+    "group",
+    "hard-stop-after",
+    "hash-type",
+    "hold",
+    "log",
+    "master-worker",
+    "maxconn",
+    "mode",
+    "nameserver",
+    "nbthread",
+    "parse-resolv-conf",
+    "peer",
+    "resolve_retries",
+    "retries",
+    "retry-on",
+    "server-state-base",
+    "source",
+    "stick-table",
+    "timeout",
+];
+
+/// The directives whose second token is an action or a name, and is kept.
+const TWO_TOKEN_DIRECTIVES: [&str; 21] = [
+    "acl",
+    "cookie",
+    "errorfile",
+    "filter",
+    "http-after-response",
+    "http-check",
+    "http-error",
+    "http-request",
+    "http-response",
+    "monitor",
+    "no",
+    "option",
+    "redirect",
+    "stats",
+    "stick",
+    "tcp-check",
+    "tcp-request",
+    "tcp-response",
+    "use-server",
+    "use_backend",
+    "user",
+];
+
+/// The directives whose server name and address are kept.
+const SERVER_DIRECTIVES: [&str; 2] = ["server", "server-template"];
+
+/// The HAProxy keywords that are followed by secrets.
+const SECRET_KEYWORDS: [&str; 14] = [
+    "add-header",
+    "auth",
+    "body",
+    "cluster-secret",
+    "dynamic-cookie-key",
+    "hdr",
+    "insecure-password",
+    "password",
+    "presetenv",
+    "replace-header",
+    "send",
+    "set-header",
+    "setenv",
+    "str",
+];
+
+/// The phrases after which HAProxy quotes rejected input, which may not be in any stored spec. The rest of the line is
+/// redacted.
+const QUOTED_INPUT_MARKERS: [&str; 9] = [
+    "unmatched quote",
+    "(in the line `",
+    "found '",
+    "got '",
+    "near '",
+    "-header ",
+    "password ",
+    "auth ",
+    "str(",
+];
+
+/// The minimum length of a secret to search for in other files. Shorter strings would match too much unrelated text.
+const MIN_SECRET_LEN: usize = 6;
+
+/// Redacts configuration, and collects the removed secrets for a [`Scrubber`].
+#[derive(Debug, Default)]
+pub(super) struct Redactor(BTreeSet<String>);
+
+impl Redactor {
+    /// Returns a spec as redacted YAML without comments.
+    ///
+    /// # Errors
+    /// Fails if `text` is not a valid spec.
+    pub(super) fn redact_spec(&mut self, text: &str) -> Result<String, String> {
+        let loaded = spec::load(text).map_err(|_| "this version of hafleet cannot parse the spec".to_owned())?;
+        let mut value = serde_json::to_value(&loaded.spec).map_err(|error| error.to_string())?;
+        self.redact_value(&mut value);
+        serde_saphyr::to_string(&value).map_err(|error| error.to_string())
+    }
+
+    fn redact_value(&mut self, value: &mut Value) {
+        match value {
+            Value::Object(fields) => {
+                for (name, field) in fields {
+                    match field {
+                        Value::Object(_) if SECRET_MAPS.contains(&name.as_str()) => {
+                            self.redact_all(field);
+                        }
+                        Value::String(text) if HAPROXY_TEXT_FIELDS.contains(&name.as_str()) => {
+                            let lines = text.lines();
+                            let lines = lines.map(|line| self.redact_line(line, name == "template"));
+                            *text = lines.collect::<Vec<_>>().join("\n");
+                        }
+                        Value::Array(lines) if HAPROXY_TEXT_FIELDS.contains(&name.as_str()) => {
+                            for line in lines {
+                                *line = self.redact_haproxy_config(line.as_str().unwrap_or_default()).into();
+                            }
+                        }
+                        _ => self.redact_value(field),
+                    }
+                }
+            }
+            Value::Array(items) => items.iter_mut().for_each(|item| self.redact_value(item)),
+            Value::String(text) => *text = self.redact_url(text),
+            _ => {}
+        }
+    }
+
+    /// Redacts every value in `value`, and keeps the keys.
+    fn redact_all(&mut self, value: &mut Value) {
+        match value {
+            Value::Object(fields) => fields.values_mut().for_each(|field| self.redact_all(field)),
+            Value::Array(items) => items.iter_mut().for_each(|item| self.redact_all(item)),
+            Value::Null => {}
+            other => {
+                if let Value::String(text) = other {
+                    self.record_secret(text);
+                }
+                *other = REDACTED.into();
+            }
+        }
+    }
+
+    /// Redacts the credentials and the query of a path or URL, as in `https://USER:PASSWORD@HOST/PATH?KEY=VALUE`.
+    fn redact_url(&mut self, text: &str) -> String {
+        let (base, query) = text.split_once('?').unwrap_or((text, ""));
+        let (scheme, rest) = base.split_once("://").unwrap_or(("", base));
+        let host = rest.split('/').next().unwrap_or_default();
+        let userinfo = host.rsplit_once('@').map_or("", |(userinfo, _)| userinfo);
+        self.record_secret(query);
+        self.record_secret(userinfo);
+        let mut redacted = base.to_owned();
+        if !scheme.is_empty() && !userinfo.is_empty() {
+            redacted = redacted.replacen(userinfo, REDACTED, 1);
+        }
+        match query {
+            "" => redacted,
+            _ => format!("{redacted}?{REDACTED}"),
+        }
+    }
+
+    /// Redacts HAProxy configuration text that is not a template.
+    pub(super) fn redact_haproxy_config(&mut self, text: &str) -> String {
+        let lines = text.lines().map(|line| self.redact_line(line, false));
+        lines.collect::<Vec<_>>().join("\n")
+    }
+
+    /// Redacts one line. In a template, a line may continue an expression from the previous line, so an unknown first
+    /// token is redacted too.
+    fn redact_line(&mut self, line: &str, is_template: bool) -> String {
+        let tokens = split(line);
+        let Some(first) = tokens.first().map(String::as_str) else {
+            return String::new();
+        };
+        let is_safe =
+            is_section_keyword(first) || SAFE_DIRECTIVES.contains(&first) || first.starts_with("tune.");
+        let kept_count = match first {
+            _ if is_safe => tokens.len(),
+            _ if SERVER_DIRECTIVES.contains(&first) => 3,
+            _ if TWO_TOKEN_DIRECTIVES.contains(&first) => 2,
+            _ => usize::from(!is_template),
+        };
+        let precedes_secret = |token: &String| {
+            let token = token.split('(').next().unwrap_or_default();
+            // `http-check send` is followed by a path. Its headers follow `hdr`, which is matched separately.
+            SECRET_KEYWORDS.contains(&token) && (token != "send" || first != "http-check")
+        };
+        if let Some(index) = tokens.iter().position(precedes_secret) {
+            tokens
+                .iter()
+                .skip(index + 1)
+                .for_each(|token| self.record_secret(token));
+        }
+        let indent: String = line.chars().take_while(|c| c.is_whitespace()).collect();
+        let mut output: Vec<_> = tokens
+            .iter()
+            .take(kept_count)
+            .map(|token| self.redact_url(token))
+            .collect();
+        if kept_count < tokens.len() {
+            output.push(REDACTED.to_owned());
+        }
+        format!("{indent}{}", output.join(" "))
+    }
+
+    /// Returns the redacted agent configuration without comments.
+    ///
+    /// A valid configuration has only known keys, which refer to secrets by file path. If `is_valid` is false, any
+    /// value may be a secret, so all are redacted.
+    ///
+    /// # Errors
+    /// Fails if `text` is not valid TOML.
+    pub(super) fn redact_agent_config(&mut self, text: &str, is_valid: bool) -> Result<String, String> {
+        let file: DocumentMut = text
+            .parse()
+            .map_err(|_| "invalid TOML; run `hafleet agent --check` for details".to_owned())?;
+        let mut lines = Vec::new();
+        self.redact_toml_table("", file.as_table(), is_valid, &mut lines);
+        Ok(lines.join("\n"))
+    }
+
+    fn redact_toml_table(
+        &mut self,
+        path: &str,
+        table: &dyn TableLike,
+        is_valid: bool,
+        lines: &mut Vec<String>,
+    ) {
+        for (key, item) in table.iter() {
+            let path = format!("{path}{key}");
+            match item {
+                Item::Value(value) => {
+                    // A command's arguments may contain secrets.
+                    let is_kept = is_valid && !key.ends_with("_command");
+                    let mut value = toml_to_json(value);
+                    match is_kept {
+                        true => self.redact_value(&mut value),
+                        false => self.redact_all(&mut value),
+                    }
+                    lines.push(format!("{path} = {value}"));
+                }
+                Item::ArrayOfTables(tables) => {
+                    for (index, table) in tables.iter().enumerate() {
+                        self.redact_toml_table(&format!("{path}[{index}]."), table, is_valid, lines);
+                    }
+                }
+                Item::Table(table) => self.redact_toml_table(&format!("{path}."), table, is_valid, lines),
+                Item::None => {}
+            }
+        }
+    }
+
+    /// Records `secret` and its components, such as the password in `USER:PASSWORD`.
+    fn record_secret(&mut self, secret: &str) {
+        let parts = secret.split([' ', ':', '&', '=']);
+        let long = parts.chain([secret]).filter(|part| part.len() >= MIN_SECRET_LEN);
+        self.0.extend(long.map(str::to_owned));
+    }
+
+    /// Builds a scrubber that removes the recorded secrets from other text.
+    ///
+    /// # Errors
+    /// Fails if there are too many secrets for the search automaton.
+    pub(super) fn scrubber(&self) -> Result<Scrubber, String> {
+        let mut search = AhoCorasick::builder();
+        let search = search.match_kind(MatchKind::LeftmostLongest).build(&self.0);
+        Ok(Scrubber {
+            search: search.map_err(|error| error.to_string())?,
+            replacements: vec![REDACTED; self.0.len()],
+        })
+    }
+}
+
+/// Removes known secrets from text that may quote them, such as logs.
+#[derive(Debug)]
+pub(super) struct Scrubber {
+    search: AhoCorasick,
+    replacements: Vec<&'static str>,
+}
+
+impl Scrubber {
+    /// Returns `text` with known secrets and quoted HAProxy input redacted.
+    pub(super) fn scrub_text(&self, text: &str) -> String {
+        let lines = text.split('\n').map(|line| {
+            let ends = QUOTED_INPUT_MARKERS.iter();
+            let ends = ends.filter_map(|marker| Some(line.find(marker)? + marker.len()));
+            match ends.min().and_then(|end| line.get(..end)) {
+                Some(kept) if kept.len() < line.len() => format!("{kept}{REDACTED}"),
+                _ => line.to_owned(),
+            }
+        });
+        let text = lines.collect::<Vec<_>>().join("\n");
+        self.search.replace_all(&text, &self.replacements)
+    }
+
+    /// Scrubs every string in `value`, and keeps the keys.
+    pub(super) fn scrub_value(&self, value: &mut Value) {
+        match value {
+            Value::Object(fields) => fields.values_mut().for_each(|field| self.scrub_value(field)),
+            Value::Array(items) => items.iter_mut().for_each(|item| self.scrub_value(item)),
+            Value::String(text) => *text = self.scrub_text(text),
+            _ => {}
+        }
+    }
+}
+
+/// Converts a TOML value to JSON, which drops its comments.
+fn toml_to_json(value: &toml_edit::Value) -> Value {
+    match value {
+        toml_edit::Value::String(text) => text.value().clone().into(),
+        toml_edit::Value::Integer(number) => (*number.value()).into(),
+        toml_edit::Value::Float(number) => (*number.value()).into(),
+        toml_edit::Value::Boolean(flag) => (*flag.value()).into(),
+        toml_edit::Value::Datetime(time) => time.value().to_string().into(),
+        toml_edit::Value::Array(items) => items.iter().map(toml_to_json).collect(),
+        toml_edit::Value::InlineTable(fields) => fields
+            .iter()
+            .map(|(name, value)| (name.to_owned(), toml_to_json(value)))
+            .collect(),
+    }
+}
+
+#[cfg(test)]
+#[path = "redact_tests.rs"]
+mod tests;

@@ -1,0 +1,170 @@
+use std::collections::BTreeSet;
+
+use hafleet_model::Spec;
+
+use super::*;
+
+/// A spec with every kind of secret. Each secret contains the marker `geheim`.
+const SPEC: &str = r##"
+version: 1 # geheim-comment
+global:
+  raw:
+    - setenv TOKEN geheim-setenv
+    - cluster-secret geheim-cluster
+    - tune.bufsize 32768
+frontends:
+  - name: web
+    binds: [{port: 80}]
+    access:
+      - {host: intranet.example.com, users: {ada: "$6$saltsalt$geheimhash"}}
+    request_headers: {set: {Authorization: Bearer geheim-bearer}, add: {X-Key: geheim-key}}
+    response_headers: {set: {X-Origin: geheim-origin}}
+    redirects: [{path: /old, location: "https://ada:geheim-login@example.com/new?key=geheim-query"}]
+    routes:
+      - {path_prefix: /api, headers: {X-Api-Key: geheim-route}, query: {key: geheim-parameter}, backend: app}
+    error_pages: {503: "<p>geheim-page</p>"}
+    default_backend: app
+    raw:
+      - http-request set-header Authorization "Basic geheim-basic" if { path /x }
+      - http-request deny unless { hdr(x-api-key) -m str geheim-condition }
+      - "acl is_friend hdr(x-friend) geheim-acl # geheim-remark"
+      - stats auth ada:geheim-stats
+backends:
+  - name: app
+    health_check: {type: http, path: "/health?token=geheim-check"}
+    servers: [{name: app1, address: 192.0.2.1, port: 80}]
+    raw:
+      - option httpchk GET /geheim-path
+      - http-check send hdr Authorization geheim-send
+      - dynamic-cookie-key geheim-cookie
+raw: |
+  userlist people
+    user ada password $6$geheim$hash
+    user bob insecure-password geheim-bob
+  backend redis
+    tcp-check send AUTH\ geheim-redis\r\n
+    server redis1 192.0.2.7:6379 check agent-send geheim-agent
+    some-new-directive geheim-new
+"##;
+
+const TEMPLATE: &str = r#"
+version: 1
+vars: {token: geheim-variable, nested: {list: [geheim-item]}, number: 4711}
+template: |
+  frontend web
+    bind :80
+    {% set key = "geheim-template" %}
+    {% set other =
+      "geheim-second-line" %}
+    http-request set-header x-key {{ vars.token }}
+"#;
+
+#[test]
+fn spec_secrets_are_redacted_and_the_rest_is_kept() {
+    let mut redactor = Redactor::default();
+    let output = redactor.redact_spec(SPEC).unwrap();
+    assert!(!output.contains("geheim"), "{output}");
+    for expected in [
+        "tune.bufsize 32768",
+        "intranet.example.com",
+        "ada: (redacted)",
+        "Authorization: (redacted)",
+        "http-request set-header (redacted)",
+        "acl is_friend (redacted)",
+        "stats auth (redacted)",
+        "https://(redacted)@example.com/new?(redacted)",
+        "/health?(redacted)",
+        "192.0.2.1",
+        "userlist people",
+        "user bob (redacted)",
+        "server redis1 192.0.2.7:6379 (redacted)",
+        "some-new-directive (redacted)",
+    ] {
+        assert!(output.contains(expected), "{expected:?} is missing in\n{output}");
+    }
+    // HAProxy may quote secrets in its error messages.
+    let scrubber = redactor.scrubber().unwrap();
+    let log = "'http-request set-header': unknown 'Basic geheim-basic', at geheim-bob: refused";
+    let output = scrubber.scrub_text(log);
+    assert!(
+        !output.contains("geheim") && output.ends_with(": refused"),
+        "{output}"
+    );
+    // A rejected spec is never stored, so its secrets must be redacted by context alone.
+    for log in [
+        r#"unmatched quote at position 40:\n  http-request set-header Authorization "Basic geheim"#,
+        "'http-request set-header' expects either 'if' or 'unless' followed by a condition but found 'geheim'.",
+        "unknown keyword 'pasword' (in the line `user ada pasword geheim`)",
+    ] {
+        let output = Redactor::default().scrubber().unwrap().scrub_text(log);
+        assert!(!output.contains("geheim") && output.len() > 20, "{output}");
+    }
+    let mut value = serde_json::json!({"error": ["geheim-stats of ada:geheim-stats"]});
+    scrubber.scrub_value(&mut value);
+    assert!(!value.to_string().contains("geheim"), "{value}");
+}
+
+#[test]
+fn template_secrets_are_redacted() {
+    let output = Redactor::default().redact_spec(TEMPLATE).unwrap();
+    assert!(!output.contains("geheim") && !output.contains("4711"), "{output}");
+    assert!(output.contains("bind :80"), "{output}");
+}
+
+/// The free-form maps of a spec that hold no secrets.
+const NON_SECRET_MAPS: [&str; 3] = ["tags", "filters", "additional"];
+
+#[test]
+fn every_free_form_map_is_classified() {
+    fn walk(name: &str, schema: &Value, maps: &mut BTreeSet<String>) {
+        match schema {
+            Value::Object(fields) => {
+                let additional = fields.get("additionalProperties");
+                if additional.is_some_and(|additional| *additional != Value::Bool(false)) {
+                    maps.insert(name.to_owned());
+                }
+                for (key, value) in fields {
+                    let has_named_schemas = ["properties", "$defs"].contains(&key.as_str());
+                    match value.as_object().filter(|_| has_named_schemas) {
+                        Some(schemas) => schemas.iter().for_each(|(name, schema)| walk(name, schema, maps)),
+                        None => walk(name, value, maps),
+                    }
+                }
+            }
+            Value::Array(items) => items.iter().for_each(|item| walk(name, item, maps)),
+            _ => {}
+        }
+    }
+    let mut maps = BTreeSet::new();
+    walk("", &Spec::json_schema(), &mut maps);
+    // The schema lists the type of `error_pages` separately from the field.
+    let known = |name: &String| {
+        let name = name.as_str();
+        SECRET_MAPS.contains(&name) || NON_SECRET_MAPS.contains(&name) || name == "ErrorPages"
+    };
+    let unknown: Vec<_> = maps.iter().filter(|name| !known(name)).collect();
+    assert!(maps.len() > 5, "{maps:?}");
+    assert!(unknown.is_empty(), "classify {unknown:?} as secret or non-secret");
+}
+
+#[test]
+fn agent_config_keeps_paths_and_redacts_secrets() {
+    let text = "# geheim\nfleet = \"shop\"\n[haproxy]\nreload_command = [\"curl\", \"-ugeheim\"] # geheim\n\
+                [docker]\nendpoint = \"https://ada:geheim@192.0.2.1:2376\"\n[http]\ntokens = [\"/etc/token\", # geheim\n]\n";
+    let output = Redactor::default().redact_agent_config(text, true).unwrap();
+    assert_eq!(
+        output,
+        "fleet = \"shop\"\nhaproxy.reload_command = \
+         [\"(redacted)\",\"(redacted)\"]\ndocker.endpoint = \
+         \"https://(redacted)@192.0.2.1:2376\"\nhttp.tokens = [\"/etc/token\"]"
+    );
+    let invalid = "fleet = \"shop\"\n[etcd]\npassword = \"geheim\"\npin = 4711\n";
+    let output = Redactor::default().redact_agent_config(invalid, false).unwrap();
+    assert!(!output.contains("geheim") && !output.contains("4711"), "{output}");
+    assert!(output.contains("etcd.password = "), "{output}");
+    assert!(
+        Redactor::default()
+            .redact_agent_config("geheim", true)
+            .is_err_and(|error| !error.contains("geheim"))
+    );
+}

@@ -1,0 +1,119 @@
+//! `hafleet apply --explain` and `hafleet spec explain`: shows the duration of each step of a change on each node.
+
+use std::time::Duration;
+
+use hafleet_api::v1::{self, trace_part::Work};
+
+use crate::client::{Client, into_message};
+use crate::failure::Failure;
+use crate::print::{self, Printer, plain};
+
+/// The maximum width of the timeline, in characters.
+const MAX_BAR_WIDTH: u64 = 40;
+/// The width reserved for the other columns.
+const TEXT_COLUMNS_WIDTH: u16 = 52;
+
+/// Steps that take no longer than this are omitted from the table.
+const NEGLIGIBLE_DURATION: Duration = Duration::from_micros(50);
+
+/// Prints the trace of `revision`, or of the latest revision if it is empty.
+pub(crate) async fn show(
+    client: &mut Client,
+    revision: &str,
+    printer: Printer,
+) -> Result<(), Failure> {
+    let request = client.request(v1::GetTraceRequest {
+        revision: revision.to_owned(),
+        this_node_only: false,
+    });
+    let trace = into_message(client.admin.get_trace(request).await)?;
+    printer.print(&trace, format_trace)
+}
+
+fn format_trace(trace: &v1::GetTraceResponse) -> String {
+    let steps = || trace.parts.iter().flat_map(|part| &part.steps);
+    let start = steps().map(step_start).min().unwrap_or_default();
+    let end = steps().map(|step| step_start(step) + step_duration(step)).max();
+    let total = end.unwrap_or_default().saturating_sub(start);
+    let available_width = print::terminal_width().map(|columns| u64::from(columns.saturating_sub(TEXT_COLUMNS_WIDTH)));
+    let width = available_width.unwrap_or(MAX_BAR_WIDTH).clamp(8, MAX_BAR_WIDTH);
+    let mut rows = Vec::new();
+    for part in &trace.parts {
+        let phase = match part.work() {
+            Work::Write => "write",
+            Work::Apply | Work::Unspecified => "apply",
+        };
+        let steps = part.steps.iter().filter(|step| step_duration(step) > NEGLIGIBLE_DURATION);
+        for (index, step) in steps.enumerate() {
+            let is_first = index == 0;
+            let offset = step_start(step).saturating_sub(start);
+            let bar = timeline_bar(offset, step_duration(step), total, width);
+            rows.push(vec![
+                plain(if is_first { part.node_id.as_str() } else { "" }),
+                plain(if is_first { phase } else { "" }),
+                plain(&step.name),
+                plain(format_millis(offset)),
+                plain(format_millis(step_duration(step))),
+                plain(bar),
+            ]);
+        }
+    }
+    let Some(_) = rows.first() else {
+        return format!(
+            "no trace of revision {}: agents keep traces only for their last 100 revisions, and lose them on restart",
+            trace.revision
+        );
+    };
+    let headline = format!(
+        "revision {} took {} to reach the last node (trace {})",
+        trace.revision,
+        format_millis(total),
+        trace.trace_id
+    );
+    let mut text = format!("{}\n\n", print::wrap(&headline, 2));
+    text.push_str(&print::table(
+        &["node", "phase", "step", "start", "duration", ""],
+        rows,
+    ));
+    for part in trace.parts.iter().filter(|part| !part.error.is_empty()) {
+        text.push_str(&format!("\n\n{} failed: {}", part.node_id, part.error));
+    }
+    for missing in &trace.missing {
+        text.push_str(&format!("\n\nno response: {missing}"));
+    }
+    text
+}
+
+/// Draws the bar of a step that starts at `offset`, scaled so that `total` spans `width` characters.
+fn timeline_bar(offset: Duration, duration: Duration, total: Duration, width: u64) -> String {
+    let total = total.as_micros().max(1);
+    let to_columns = |time: Duration| {
+        let columns = time.as_micros() * u128::from(width) / total;
+        usize::try_from(columns).unwrap_or_default()
+    };
+    // Pad with no-break spaces, because the table trims ordinary spaces.
+    format!(
+        "{}{}",
+        "\u{a0}".repeat(to_columns(offset)),
+        "▇".repeat(to_columns(duration).max(1))
+    )
+}
+
+/// Returns the start of `step` as the time since the Unix epoch.
+fn step_start(step: &v1::TraceStep) -> Duration {
+    let at = step.begun_at.unwrap_or_default();
+    let seconds = u64::try_from(at.seconds).unwrap_or_default();
+    Duration::new(seconds, u32::try_from(at.nanos).unwrap_or_default())
+}
+
+fn step_duration(step: &v1::TraceStep) -> Duration {
+    Duration::try_from(step.took.unwrap_or_default()).unwrap_or_default()
+}
+
+fn format_millis(time: Duration) -> String {
+    let milliseconds = time.as_secs_f64() * 1_000.0;
+    match milliseconds < 10.0 {
+        true => format!("{milliseconds:.1} ms"),
+        false => format!("{milliseconds:.0} ms"),
+    }
+}

@@ -1,0 +1,372 @@
+//! Implements `--wait` for writes that reach all nodes at once, without a rollout.
+
+use std::collections::BTreeSet;
+use std::time::Duration;
+
+use hafleet_api::v1::{self, apply_status, node_status};
+use hafleet_model::Revision;
+use hafleet_model::spec::{self, Backend, Spec};
+use tokio::time::{Instant, timeout_at};
+use tokio_stream::StreamExt as _;
+
+use super::rollout::waves;
+use super::verdict;
+use crate::client::{Client, into_message};
+use crate::failure::{Exit, Failure};
+use crate::options::WriteArgs;
+use crate::print;
+use crate::progress::Progress;
+
+/// The time allowed, beyond the check interval, for a health check to time out and for the agents to report the result.
+const REPORT_DELAY: Duration = Duration::from_secs(2);
+/// The time to watch servers whose health check settings are unknown, such as those in a complete haproxy.cfg or a
+/// template. HAProxy's defaults take six seconds to mark a server down.
+const DEFAULT_WATCH_TIME: Duration = Duration::from_secs(8);
+
+/// The time that `--explain` waits for all nodes if `--wait` is not given.
+const EXPLAIN_TIMEOUT: Duration = Duration::from_secs(60);
+
+/// Watches the effects of a write, relative to the fleet's state just before it.
+pub(crate) struct WriteWatcher {
+    timeout: Duration,
+    /// The backends that were already down before the write.
+    down_before: BTreeSet<String>,
+    /// The latest revision before the write, or empty if the fleet had no spec.
+    pub(super) base_revision: String,
+}
+
+impl WriteWatcher {
+    /// Records the state of the backends before a write. Returns `None` if `write` does not request a wait.
+    pub(crate) async fn prepare(
+        client: &mut Client,
+        write: &WriteArgs,
+    ) -> Result<Option<Self>, Failure> {
+        let Some(timeout) = write.wait.or(write.explain.then_some(EXPLAIN_TIMEOUT)) else {
+            return Ok(None);
+        };
+        let request = client.request(v1::GetStatusRequest {});
+        let status = into_message(client.admin.get_status(request).await)?;
+        Ok(Some(Self {
+            timeout,
+            down_before: backend_outages(&status)
+                .map(|problem| problem.subject.clone())
+                .collect(),
+            base_revision: status.spec.map(|spec| spec.revision).unwrap_or_default(),
+        }))
+    }
+
+    /// Waits until every live node has applied the write, then for the health checks of the changed backends, and then
+    /// for the traffic analysis if `write` or the fleet acts on it.
+    pub(crate) async fn watch(
+        &self,
+        client: &mut Client,
+        response: &v1::WriteSpecResponse,
+        write: &WriteArgs,
+    ) -> Result<(), Failure> {
+        let info = response.revision.clone().unwrap_or_default();
+        let revision = info.revision.parse().map_err(anyhow::Error::from)?;
+        let deadline = Instant::now() + self.timeout;
+        wait_for_revision(client, revision, self.timeout).await?;
+        if response.unchanged && !write.require_pass {
+            return Ok(());
+        }
+        if !response.unchanged {
+            let changes = fetch_backend_changes(client, &info).await?;
+            self.watch_health_checks(client, &changes, revision, deadline).await?;
+        }
+        let analysis = match waves::wait_for_guard(client, &info, deadline).await? {
+            Some(analysis) => analysis,
+            None if write.rollback_on_failure || write.require_pass => {
+                verdict::wait(client, revision, &write.accept, deadline).await
+            }
+            None => return Ok(()),
+        };
+        verdict::report(&analysis, write)
+    }
+
+    /// Watches the health checks, and fails if a backend that was up before the write goes down.
+    async fn watch_health_checks(
+        &self,
+        client: &mut Client,
+        changes: &BackendChanges,
+        revision: Revision,
+        deadline: Instant,
+    ) -> Result<(), Failure> {
+        let watch_end = (Instant::now() + changes.watch_time).min(deadline);
+        let remaining = watch_end.saturating_duration_since(Instant::now());
+        if remaining.is_zero() {
+            return Ok(());
+        }
+        let label = format!("watching the health checks for {} s", remaining.as_secs().max(1));
+        let progress = Progress::start(label);
+        let request = client.request_with_timeout(v1::WatchStatusRequest {}, remaining + REPORT_DELAY);
+        let mut updates = into_message(client.admin.watch_status(request).await)?;
+        let (mut watch_end, mut outage) = (watch_end, None);
+        while let Ok(Some(Ok(status))) = timeout_at(watch_end, updates.next()).await {
+            let new_outage = backend_outages(&status).find(|problem| {
+                let was_down = self.down_before.contains(&problem.subject);
+                !was_down && !changes.added.contains(&problem.subject)
+            });
+            // Other load balancers usually report the same outage shortly after the first.
+            if new_outage.is_some() && outage.is_none() {
+                watch_end = Instant::now() + REPORT_DELAY;
+            }
+            outage = new_outage.cloned();
+        }
+        let Some(outage) = outage else {
+            if Instant::now() < watch_end {
+                let message = format!(
+                    "{revision} is applied, but the connection to the agent closed while watching the health checks; see `hafleet status`"
+                );
+                return Err(Failure::new(Exit::Unreachable, message));
+            }
+            progress.finish("no backend went down");
+            return Ok(());
+        };
+        drop(progress);
+        let message = format!(
+            "{revision} is applied, but {}; the backend was up before the change\n{}",
+            outage.sentence, outage.cause
+        );
+        Err(Failure::new(Exit::Failed, message))
+    }
+}
+
+/// Returns the problems about backends that have no available server on some or all load balancers.
+fn backend_outages(status: &v1::FleetStatus) -> impl Iterator<Item = &v1::Problem> {
+    let problems = status.problems.iter();
+    problems.filter(|problem| problem.id.starts_with("backend-down"))
+}
+
+/// The effect of a spec change on the backends.
+#[derive(Debug, Default, PartialEq, Eq)]
+struct BackendChanges {
+    /// The longest time that the health checks of a changed backend need to mark a server down.
+    watch_time: Duration,
+    /// The added backends. They had no servers before, so being down is not a regression.
+    added: BTreeSet<String>,
+}
+
+async fn fetch_backend_changes(client: &mut Client, info: &v1::RevisionInfo) -> Result<BackendChanges, Failure> {
+    let after = fetch_spec_text(client, &info.revision).await?;
+    let before = match info.parent.as_str() {
+        "" => None,
+        parent => fetch_spec_text(client, parent).await.ok(),
+    };
+    let parse = |text: &str| spec::load(text).ok().map(|loaded| loaded.spec);
+    let after = parse(&after);
+    Ok(match (after, before.as_deref().and_then(parse)) {
+        (Some(after), before) => diff_backends(before.as_ref(), &after),
+        // The agents accepted the spec, so this CLI must be a different version.
+        (None, _) => BackendChanges {
+            watch_time: DEFAULT_WATCH_TIME,
+            ..BackendChanges::default()
+        },
+    })
+}
+
+/// Fetches the spec text of `revision`, or of the latest revision if it is empty.
+pub(crate) async fn fetch_spec_text(client: &mut Client, revision: &str) -> Result<String, Failure> {
+    let request = client.request(v1::GetSpecRequest {
+        revision: revision.to_owned(),
+    });
+    Ok(into_message(client.admin.get_spec(request).await)?.spec)
+}
+
+fn diff_backends(before: Option<&Spec>, after: &Spec) -> BackendChanges {
+    let raw_config = |spec: &Spec| {
+        let text = [&spec.haproxy_cfg, &spec.template, &spec.raw];
+        text.map(Clone::clone)
+    };
+    let has_raw_config = raw_config(after).iter().any(Option::is_some);
+    let raw_config_changed = before.is_none_or(|before| raw_config(before) != raw_config(after));
+    let mut changes = BackendChanges::default();
+    if has_raw_config && raw_config_changed {
+        changes.watch_time = DEFAULT_WATCH_TIME;
+    }
+    for backend in &after.backends {
+        let old =
+            before.and_then(|before| before.backends.iter().find(|old| old.name == backend.name));
+        match old {
+            None => {
+                changes.added.insert(backend.name.clone());
+            }
+            Some(old) if affects_health_checks(old, backend) => {
+                changes.watch_time = changes.watch_time.max(time_to_mark_down(backend));
+            }
+            Some(_) => {}
+        }
+    }
+    changes
+}
+
+/// Returns whether the servers of a backend, or the way in which they are checked, have changed.
+fn affects_health_checks(old: &Backend, new: &Backend) -> bool {
+    (&old.servers, &old.sources, &old.health_check, &old.mode)
+        != (&new.servers, &new.sources, &new.health_check, &new.mode)
+}
+
+fn time_to_mark_down(backend: &Backend) -> Duration {
+    // A backend without servers is reported as down immediately.
+    let without_checks = match backend.servers.is_empty() {
+        true => REPORT_DELAY,
+        false => Duration::ZERO,
+    };
+    let check = backend.health_check.as_ref();
+    check.map_or(without_checks, |check| {
+        check.interval.duration() * u32::from(check.fall) + REPORT_DELAY
+    })
+}
+
+/// The live nodes, grouped by their progress in applying a revision.
+struct ApplyProgress {
+    applied: usize,
+    /// The nodes that run a local configuration instead of the fleet's spec.
+    local_config: Vec<String>,
+    canaries: Vec<String>,
+    pending: Vec<String>,
+    rejections: Vec<String>,
+}
+
+impl ApplyProgress {
+    /// Classifies the live nodes in `status`. A node that runs a later revision counts as having applied `revision`.
+    fn from_status(status: &v1::FleetStatus, revision: Revision) -> Self {
+        let mut nodes = Self {
+            applied: 0,
+            local_config: Vec::new(),
+            canaries: Vec::new(),
+            pending: Vec::new(),
+            rejections: Vec::new(),
+        };
+        for node in status
+            .nodes
+            .iter()
+            .filter(|node| node.liveness() == node_status::Liveness::Live && !node.witness)
+        {
+            if !node.tries.is_empty() {
+                nodes.canaries.push(node.id.clone());
+                continue;
+            }
+            if node.own_configuration.is_some() {
+                nodes.local_config.push(node.id.clone());
+                continue;
+            }
+            let apply = node.apply.clone().unwrap_or_default();
+            let has_reached = |text: &str| {
+                text.parse::<Revision>()
+                    .is_ok_and(|reached| reached >= revision)
+            };
+            let is_failed = apply.state() == apply_status::State::Failed;
+            if has_reached(&apply.running_revision) {
+                nodes.applied += 1;
+            } else if is_failed && has_reached(&apply.revision) {
+                nodes.rejections.push(format!("{}: {}", node.id, apply.error));
+            } else {
+                nodes.pending.push(node.id.clone());
+            }
+        }
+        nodes
+    }
+}
+
+/// Waits until every live node runs the latest revision.
+pub(super) async fn wait_for_latest_revision(client: &mut Client, timeout: Duration) -> Result<(), Failure> {
+    let request = client.request(v1::GetSpecRequest::default());
+    let latest = into_message(client.admin.get_spec(request).await)?;
+    let revision = latest.revision.unwrap_or_default().revision;
+    let revision = revision.parse().map_err(anyhow::Error::from)?;
+    wait_for_revision(client, revision, timeout.max(REPORT_DELAY)).await
+}
+
+async fn wait_for_revision(client: &mut Client, revision: Revision, timeout: Duration) -> Result<(), Failure> {
+    let mut progress = Progress::start(format!("waiting for every live node to apply {revision}"));
+    let request = client.request_with_timeout(v1::WatchStatusRequest {}, timeout);
+    let mut updates = into_message(client.admin.watch_status(request).await)?;
+    let deadline = tokio::time::Instant::now() + timeout;
+    let mut last = None;
+    loop {
+        match tokio::time::timeout_at(deadline, updates.next()).await {
+            Ok(Some(Ok(status))) => {
+                let nodes = ApplyProgress::from_status(&status, revision);
+                if nodes.pending.is_empty() {
+                    return report_applied(progress, &nodes, revision);
+                }
+                progress.update(format!(
+                    "{revision}: applied on {} nodes, waiting for {}",
+                    nodes.applied,
+                    nodes.pending.join(", ")
+                ));
+                last = Some(nodes);
+            }
+            Ok(Some(Err(status))) if status.code() != tonic::Code::DeadlineExceeded => {
+                return Err(status.into());
+            }
+            Ok(Some(Err(_)) | None) | Err(_) => return Err(timeout_error(last, revision, timeout)),
+        }
+    }
+}
+
+fn report_applied(progress: Progress, nodes: &ApplyProgress, revision: Revision) -> Result<(), Failure> {
+    if nodes.rejections.is_empty() {
+        progress.finish(&format!("{revision} is applied on {} nodes", nodes.applied));
+        if !nodes.local_config.is_empty() {
+            print::note(&format!(
+                "{}: running a local configuration instead of the fleet's spec; see `hafleet node list`",
+                nodes.local_config.join(", ")
+            ));
+        }
+        if !nodes.canaries.is_empty() {
+            let names = nodes.canaries.join(", ");
+            print::note(&format!(
+                "{names}: running a canary spec; see `hafleet rollout`"
+            ));
+        }
+        return Ok(());
+    }
+    drop(progress);
+    let rejections = nodes.rejections.join("\n");
+    Err(Failure::new(
+        Exit::Failed,
+        format!("{revision} was stored, but rejected by\n{rejections}"),
+    ))
+}
+
+fn timeout_error(last: Option<ApplyProgress>, revision: Revision, timeout: Duration) -> Failure {
+    let pending = last.map_or_else(|| "every node".to_owned(), |nodes| nodes.pending.join(", "));
+    let message =
+        format!("{revision} is stored, but after {timeout:?} it is still unconfirmed on {pending}");
+    Failure::new(Exit::Unreachable, message)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn spec_with_backends(backends: &str) -> Spec {
+        spec::load(&format!("version: 1\nbackends: {backends}"))
+            .unwrap()
+            .spec
+    }
+
+    #[test]
+    fn only_changed_backends_are_watched() {
+        let backend = |port: u16, path: &str| {
+            format!(
+                "{{name: a, health_check: {{type: http, path: {path}, interval: 1s}}, servers: [{{name: s, address: 10.0.0.1, port: {port}}}]}}"
+            )
+        };
+        let before = spec_with_backends(&format!("[{}]", backend(80, "/")));
+        assert_eq!(diff_backends(Some(&before), &before), BackendChanges::default());
+        let changes_to = |after: &str| diff_backends(Some(&before), &spec_with_backends(after));
+        let moved = changes_to(&format!("[{}]", backend(81, "/")));
+        assert_eq!((moved.watch_time.as_secs(), moved.added.len()), (5, 0));
+        assert_eq!(
+            changes_to(&format!("[{}]", backend(80, "/up")))
+                .watch_time
+                .as_secs(),
+            5
+        );
+        let added = changes_to(&format!("[{}, {{name: b}}]", backend(80, "/")));
+        assert_eq!((added.watch_time, added.added.len()), (Duration::ZERO, 1));
+    }
+}

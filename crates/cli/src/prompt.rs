@@ -1,0 +1,72 @@
+//! Interactive confirmation prompts.
+//!
+//! All commands follow one rule: a change needs confirmation if it affects clients or is irreversible. A change that
+//! the command reverts before clients are affected does not.
+
+use std::io::{self, IsTerminal as _};
+
+use clap::Args;
+
+use crate::failure::{Exit, Failure};
+use crate::print::{self, Printer};
+
+/// The `--yes` option of commands that may prompt.
+#[derive(Debug, Clone, Copy, Args)]
+pub(crate) struct ConfirmArgs {
+    /// Skip the confirmation prompt
+    #[arg(long, short)]
+    pub yes: bool,
+}
+
+impl ConfirmArgs {
+    /// Prints `warning`, if any, and prompts for confirmation unless `--yes` was given.
+    ///
+    /// Non-interactive callers only get the warning, so that existing scripts keep working.
+    ///
+    /// # Errors
+    /// Fails if the user does not confirm.
+    pub(crate) fn confirm(
+        self,
+        warning: impl Into<Option<String>>,
+        printer: Printer,
+    ) -> Result<(), Failure> {
+        let Some(warning) = warning.into().filter(|_| !self.yes) else {
+            return Ok(());
+        };
+        if !printer.can_prompt() {
+            print::note(&format!("warning: {warning}; pass --yes to acknowledge this"));
+            return Ok(());
+        }
+        print::note(&warning);
+        confirm("Continue?")
+    }
+}
+
+/// Prompts with `question` and fails unless the user answers yes.
+pub(crate) fn confirm(question: &str) -> Result<(), Failure> {
+    match is_confirmed(question) {
+        true => Ok(()),
+        false => Err(Failure::new(Exit::Refused, "nothing was changed")),
+    }
+}
+
+/// Returns whether stdin and stderr are both terminals.
+pub(crate) fn is_interactive() -> bool {
+    io::stdin().is_terminal() && print::stderr_is_terminal()
+}
+
+/// Prompts with `question` and returns whether the user answered yes. The default is no.
+pub(crate) fn is_confirmed(question: &str) -> bool {
+    let answer = read_line(&format!("{question} [y/N] "));
+    let answer = answer.unwrap_or_default().to_ascii_lowercase();
+    ["y", "yes"].contains(&answer.as_str())
+}
+
+/// Prompts for one line of input. Returns `None` at the end of stdin.
+pub(crate) fn read_line(question: &str) -> Option<String> {
+    // The answer is read even if the prompt could not be written.
+    print::write_stderr(question);
+    let mut answer = String::new();
+    let length = io::stdin().read_line(&mut answer).ok()?;
+    (length > 0).then(|| answer.trim().to_owned())
+}

@@ -1,0 +1,158 @@
+//! Reads the local files that a spec's `files` entries reference with `from`.
+
+use std::collections::HashMap;
+use std::path::Path;
+
+use hafleet_kit::file::parent_directory;
+use hafleet_model::spec::{KeptFile, LoadedSpec, SpecFile};
+use hafleet_model::{Digest, Attachments};
+
+use super::encoding;
+use crate::commands::read_bytes;
+use crate::failure::Failure;
+
+/// Reads the files that `loaded` references, keyed by entry name. Paths are relative to `directory`, which holds the
+/// spec.
+///
+/// If an entry has a digest but no `from` file, a file with the entry's name and that digest is used, as written by
+/// `hafleet spec get --into`. Otherwise the entry is skipped, because the fleet may already have the content.
+///
+/// # Errors
+/// Fails if a file is unreadable, is not a regular file, or has content that a spec does not allow.
+pub(super) fn read_all(
+    directory: &Path,
+    loaded: &LoadedSpec,
+) -> Result<HashMap<String, String>, Failure> {
+    let mut contents = HashMap::new();
+    let mut total_bytes = 0;
+    for (name, file) in &loaded.spec.files {
+        let SpecFile::Kept(KeptFile { from, sha256 }) = file else {
+            continue;
+        };
+        let source = from.as_ref().map(|from| (from, directory.join(from)));
+        let source = source.filter(|(_, path)| sha256.is_none() || path.exists());
+        let Some((from, path)) = source else {
+            let saved = directory.join(name);
+            let saved = saved.is_file().then(|| read(&saved).ok()).flatten();
+            let matches_digest = |content: &String| Some(Digest::of(content.as_bytes())) == *sha256;
+            contents.extend(saved.filter(matches_digest).map(|content| (name.clone(), content)));
+            continue;
+        };
+        let invalid =
+            |problem: &str| Failure::invalid(format_args!("files.{name}: {from}: {problem}"));
+        let metadata = path.metadata().map_err(|error| {
+            invalid(&format!(
+                "{error} (relative to {}, the directory of the spec file)",
+                parent_directory(&directory.join("spec")).display()
+            ))
+        })?;
+        if metadata.is_dir() {
+            return Err(invalid("is a directory; specify a file"));
+        }
+        if !metadata.is_file() {
+            return Err(invalid("not a regular file; copy its content to one"));
+        }
+        let content = read(&path)
+            .map_err(|failure| Failure::new(failure.exit, format!("files.{name}: {failure}")))?;
+        total_bytes += content.len();
+        if total_bytes > Attachments::MAX_BYTES {
+            return Err(Failure::invalid(format_args!(
+                "the spec's files exceed {} MiB in total; keep some of them on the nodes and reference those by path",
+                Attachments::MAX_BYTES / (1024 * 1024)
+            )));
+        }
+        contents.insert(name.clone(), content);
+    }
+    Ok(contents)
+}
+
+/// Reads `path`, or stdin for `-`, as UTF-8 with `\n` line endings. A raw HTTP response is left unchanged, because its
+/// headers state its length.
+///
+/// # Errors
+/// Fails if the file is unreadable or too large, or has content that a spec does not allow.
+pub(crate) fn read(path: &Path) -> Result<String, Failure> {
+    let name = match path == Path::new("-") {
+        true => "standard input".to_owned(),
+        false => path.display().to_string(),
+    };
+    let bytes = read_bytes(path, SpecFile::MAX_BYTES)?;
+    if bytes.len() > SpecFile::MAX_BYTES {
+        return Err(Failure::invalid(format_args!(
+            "{name}: exceeds the limit of {} MiB for a file in a spec",
+            SpecFile::MAX_BYTES / (1024 * 1024)
+        )));
+    }
+    let is_http_response = bytes.starts_with(b"HTTP/");
+    let content = match String::from_utf8(bytes) {
+        Ok(response) if is_http_response => response,
+        Ok(text) => encoding::decode(text.into_bytes())
+            .map_err(|problem| Failure::invalid(format_args!("{name}{problem}")))?,
+        Err(error) => encoding::decode(error.into_bytes())
+            .map_err(|problem| Failure::invalid(format_args!("{name}{problem}")))?,
+    };
+    match SpecFile::content_error(&content) {
+        Some(problem) => Err(Failure::invalid(format_args!("{name}: {problem}"))),
+        None => Ok(content),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::fs;
+
+    use hafleet_model::spec;
+
+    use super::*;
+
+    fn read_entry(directory: &Path, entry: &str) -> Result<HashMap<String, String>, String> {
+        let text = format!("version: 1\nfiles:\n  a.map: {entry}\n");
+        let contents = read_all(directory, &spec::load(&text).unwrap());
+        contents.map_err(|failure| failure.to_string())
+    }
+
+    #[test]
+    fn text_is_normalized_except_in_http_responses() {
+        let directory = tempfile::tempdir().unwrap();
+        let path = directory.path().join("a.map");
+        fs::write(&path, "\u{feff}a b\r\nc d\r\n").unwrap();
+        let files = read_entry(directory.path(), "{from: ./a.map}").unwrap();
+        assert_eq!(files["a.map"], "a b\nc d\n");
+        let page = "HTTP/1.1 503 Busy\r\nContent-Length: 2\r\n\r\n\r\n";
+        fs::write(&path, page).unwrap();
+        assert_eq!(
+            read_entry(directory.path(), "{from: a.map}").unwrap()["a.map"],
+            page
+        );
+    }
+
+    #[test]
+    fn invalid_files_are_rejected_by_name() {
+        let directory = tempfile::tempdir().unwrap();
+        fs::create_dir(directory.path().join("lists")).unwrap();
+        fs::write(directory.path().join("latin"), b"stra\xdfe x\n").unwrap();
+        for (from, expected) in [
+            ("lists", "directory"),
+            ("latin", "UTF-8"),
+            ("none", "directory of the spec file"),
+            ("/dev/null", "not a regular file"),
+        ] {
+            let error = read_entry(directory.path(), &format!("{{from: {from}}}")).unwrap_err();
+            assert!(error.contains(expected) && error.contains(from), "{error}");
+            assert!(error.contains("files.a.map"), "{error}");
+        }
+        let digest = "e3b0c44298fc1c149afbf4c8996fb92427ae41e4649b934ca495991b7852b855";
+        let read_with_digest = || {
+            read_entry(
+                directory.path(),
+                &format!("{{from: none, sha256: {digest}}}"),
+            )
+        };
+        assert_eq!(read_with_digest(), Ok(HashMap::new()), "the fleet may have the content");
+        let saved = directory.path().join("a.map");
+        fs::write(&saved, "another").unwrap();
+        assert_eq!(read_with_digest(), Ok(HashMap::new()));
+        fs::write(&saved, "").unwrap();
+        assert_eq!(read_with_digest().unwrap()["a.map"], "", "the digest matches");
+    }
+}

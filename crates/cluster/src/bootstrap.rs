@@ -1,0 +1,114 @@
+//! Quorum rules for a node that has never been part of a quorum, and therefore knows its fleet only through its seeds.
+
+use std::collections::BTreeMap;
+use std::net::SocketAddr;
+
+use hafleet_model::NodeId;
+
+use crate::membership::MembershipInputs;
+use crate::view::{PeerObservation, SeedShortfall};
+
+/// The effect of the seeds on the quorum.
+#[derive(Debug, Default)]
+pub(crate) struct SeedStatus {
+    /// The seeds that have never been reached. Each may be a node, and counts as a dead member.
+    pub(crate) unreached_seeds: Vec<String>,
+    /// Set if too few seeds are live for any quorum.
+    pub(crate) seed_shortfall: Option<SeedShortfall>,
+}
+
+impl SeedStatus {
+    pub(crate) fn evaluate(
+        observations: &BTreeMap<NodeId, PeerObservation>,
+        inputs: &MembershipInputs,
+    ) -> Self {
+        let observation_at = |address: SocketAddr| {
+            let link = inputs.links.get(&address);
+            let peer = link.and_then(|link| link.peer.as_ref());
+            let mut peers = observations.values();
+            peer.and_then(|peer| observations.get(peer))
+                .or_else(|| peers.find(|observation| observation.report.address == address))
+        };
+        let is_local = |address: SocketAddr| inputs.local_addresses.contains(&address);
+        let is_reached = |address| is_local(address) || observation_at(address).is_some();
+        let is_live = |address| {
+            let is_live = |observation: &PeerObservation| observation.liveness().is_live();
+            is_local(address) || observation_at(address).is_some_and(is_live)
+        };
+        let seed_count = inputs.seeds.len();
+        let is_seed = inputs.seeds.unmatched(is_local).len() < seed_count;
+        let unreachable = inputs.seeds.unmatched(is_live);
+        // A node's seeds may list only the other nodes, so this node counts in addition.
+        let total = seed_count + usize::from(!is_seed);
+        Self {
+            unreached_seeds: inputs.seeds.unmatched(is_reached),
+            seed_shortfall: (unreachable.len() * 2 >= total).then_some(SeedShortfall { unreachable, total }),
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::collections::{HashMap, HashSet};
+
+    use super::*;
+    use crate::links::LinkStatus;
+    use crate::seeds::ResolvedSeeds;
+    use crate::view::LinkState;
+
+    fn address(number: u8) -> SocketAddr {
+        SocketAddr::from(([192, 0, 2, number], 7400))
+    }
+
+    /// Evaluates the `seeds` of node 1, which has reached the nodes in `reached`, of which those in `live` are up.
+    fn evaluate_seeds(seeds: &[u8], reached: &[u8], live: &[u8]) -> SeedStatus {
+        let id = |number: u8| NodeId::new(format!("n{number}")).unwrap();
+        let observation = |number: u8| PeerObservation {
+            report: crate::facts::blank_report(id(number), 1, address(number)).into(),
+            is_current: true,
+            is_alive_in_gossip: live.contains(&number),
+            has_recent_heartbeat: live.contains(&number),
+            has_left: false,
+            successor: None,
+            is_refusal_outweighed: false,
+            link: None,
+            conflict_digests: BTreeMap::new(),
+            last_seen_ms: 0,
+        };
+        let connected = |number: &u8| {
+            let status = LinkStatus::new(LinkState::Connecting, Some(id(*number)));
+            (address(*number), status)
+        };
+        let observations = reached.iter().map(|number| (id(*number), observation(*number)));
+        let seeds = seeds
+            .iter()
+            .map(|number| (format!("n{number}:7400"), vec![address(*number)]));
+        let inputs = MembershipInputs {
+            links: reached.iter().map(connected).collect::<HashMap<_, _>>(),
+            local_addresses: HashSet::from([address(1)]),
+            seeds: ResolvedSeeds::new(seeds),
+            ..MembershipInputs::default()
+        };
+        SeedStatus::evaluate(&observations.collect(), &inputs)
+    }
+
+    #[test]
+    fn majority_of_seeds_must_be_live() {
+        let shortfall = |status: SeedStatus| status.seed_shortfall.map(|shortfall| shortfall.unreachable.len());
+        assert_eq!(shortfall(evaluate_seeds(&[1, 2, 3], &[2], &[2])), None);
+        assert_eq!(shortfall(evaluate_seeds(&[1, 2, 3], &[2, 3], &[])), Some(2));
+        // Other live nodes do not help, because the other side of a partition may have the remaining seeds.
+        let others = [2, 4, 5, 6, 7];
+        assert_eq!(shortfall(evaluate_seeds(&[2, 3, 8], &others, &others)), Some(2));
+        assert_eq!(shortfall(evaluate_seeds(&[2, 3, 8], &[2, 3], &[2, 3])), None);
+    }
+
+    #[test]
+    fn node_counts_itself_when_not_among_its_seeds() {
+        assert!(evaluate_seeds(&[2, 3], &[2], &[2]).seed_shortfall.is_none());
+        let alone = evaluate_seeds(&[2, 3], &[], &[]);
+        assert_eq!(alone.seed_shortfall.unwrap().total, 3);
+        assert_eq!(alone.unreached_seeds.len(), 2);
+        assert!(evaluate_seeds(&[], &[], &[]).seed_shortfall.is_none(), "a single-node fleet");
+    }
+}

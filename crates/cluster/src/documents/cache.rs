@@ -1,0 +1,118 @@
+//! The in-memory copy of one document's stored state.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::sync::atomic::AtomicBool;
+
+use hafleet_model::{Digest, Document, DocumentKind, Header, RevisionId, Attachments};
+use parking_lot::Mutex;
+use tokio::sync::watch;
+
+use super::retention::RevisionSize;
+use crate::history::History;
+use crate::storage::Storage;
+use crate::store::{StoreChange, Conflict, HistoryRecord, StoreError};
+
+/// The cached history, newest revision and conflicts of one document kind.
+#[derive(Debug)]
+pub(super) struct DocumentCache {
+    pub(super) kind: DocumentKind,
+    pub(super) history: Mutex<History>,
+    pub(super) newest: watch::Sender<Option<Arc<Document>>>,
+    pub(super) conflicts: watch::Sender<ConflictSet>,
+    /// The size of each revision whose body is stored.
+    pub(super) sizes: Mutex<BTreeMap<RevisionId, RevisionSize>>,
+    /// The revisions of which only the ID is known, or `None` if the store must be queried. Cached because repair needs
+    /// the list on every change, and the history may be long.
+    pub(super) missing: Mutex<Option<Vec<RevisionId>>>,
+    /// Whether a store write has failed since loading, so that the history on disk may differ.
+    pub(super) needs_reload: AtomicBool,
+}
+
+impl DocumentCache {
+    /// Updates [`Self::missing`] after `change`. `None` stands for a failed change, which may or may not have reached
+    /// the disk.
+    pub(super) fn update_missing(&self, change: Option<&StoreChange>) {
+        let mut missing = self.missing.lock();
+        let simple_change = change.filter(|change| change.between.is_empty() && change.lost.is_empty());
+        match (simple_change, &mut *missing) {
+            (Some(change), Some(missing)) => missing.retain(|revision_id| {
+                let put = change.put.as_ref().map(Document::revision_id);
+                put != Some(*revision_id) && !change.trimmed.contains(revision_id)
+            }),
+            (_, missing) => *missing = None,
+        }
+    }
+
+    pub(super) fn load(store: &dyn Storage, kind: DocumentKind) -> Result<Self, StoreError> {
+        let records = store.history(kind)?;
+        let newest = records.last().and_then(|record| record.header.clone());
+        let newest = newest.map_or(Ok(None), |header| read_document(store, header))?;
+        let newest = newest.map(|newest| attach_stored_texts(store, newest)).transpose()?;
+        let conflicts = store.conflicts(kind)?;
+        let headers = records.iter().filter_map(|record| record.header.as_ref());
+        let headers = headers.chain(conflicts.iter().map(|conflict| &conflict.header));
+        let sizes = RevisionSize::read(store, kind, headers)?;
+        let revision_ids = records
+            .iter()
+            .map(|HistoryRecord { stamp: revision_id, .. }| *revision_id)
+            .collect();
+        Ok(Self {
+            kind,
+            history: Mutex::new(History::new(revision_ids)),
+            newest: watch::Sender::new(newest.map(Arc::new)),
+            conflicts: watch::Sender::new(ConflictSet::new(conflicts)),
+            sizes: Mutex::new(sizes),
+            missing: Mutex::default(),
+            needs_reload: AtomicBool::new(false),
+        })
+    }
+}
+
+/// A document's conflicts, lowest first, and a digest of their IDs.
+#[derive(Debug, Clone)]
+pub(super) struct ConflictSet {
+    pub(super) conflicts: Arc<[Conflict]>,
+    pub(super) digest: Option<Digest>,
+}
+
+impl ConflictSet {
+    pub(super) fn new(conflicts: Vec<Conflict>) -> Self {
+        let revision_ids: Vec<_> = conflicts
+            .iter()
+            .map(|conflict| conflict.header.stamp.to_string())
+            .collect();
+        let digest = (!revision_ids.is_empty()).then(|| Digest::of(revision_ids.join("\n").as_bytes()));
+        Self {
+            conflicts: conflicts.into(),
+            digest,
+        }
+    }
+}
+
+/// Adds the attached files that `document` lacks and `store` has.
+pub(super) fn attach_stored_texts(store: &dyn Storage, document: Document) -> Result<Document, StoreError> {
+    let mut texts = Attachments::default();
+    for digest in document.missing_attachments() {
+        // A corrupt file has a different digest, so it remains missing.
+        if let Some(text) = store.text(digest)? {
+            texts.add(text);
+        }
+    }
+    Ok(document.with_attachments(&texts))
+}
+
+/// Reads a revision without its attached files. Returns `None` if the body is not stored.
+pub(super) fn read_document(
+    store: &dyn Storage,
+    header: Header,
+) -> Result<Option<Document>, StoreError> {
+    let Some(body) = store.body(header.kind, header.stamp)? else {
+        return Ok(None);
+    };
+    let document = Document::new(header, body);
+    document.map(Some).map_err(|error| StoreError::Damaged {
+        path: store.name().into(),
+        reason: error.to_string(),
+    })
+}

@@ -1,0 +1,208 @@
+//! Size limits for stored revisions.
+//!
+//! A body may be several megabytes, and the agent reads the whole store at startup, so the history is limited in bytes
+//! as well as in length. A revision beyond the limit loses its body but keeps its header.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use hafleet_model::{Digest, Document, DocumentKind, Header, RevisionId};
+
+use super::{StoreChange, Documents};
+use crate::history::History;
+use crate::storage::Storage;
+use crate::store::{Conflict, StoreError};
+
+/// The size of a revision in bytes.
+#[derive(Debug, Clone, Default)]
+pub(super) struct RevisionSize {
+    body: usize,
+    /// The digest and size of each attached file.
+    texts: Vec<(Digest, usize)>,
+}
+
+impl RevisionSize {
+    fn of(document: &Document) -> Self {
+        let texts = document.attachments().iter();
+        Self {
+            body: document.body().len(),
+            texts: texts.map(|(digest, text)| (digest, text.len())).collect(),
+        }
+    }
+
+    /// Reads the sizes of all revisions of `kind` whose bodies are stored. `headers` must cover all of these revisions.
+    pub(super) fn read<'h>(
+        store: &dyn Storage,
+        kind: DocumentKind,
+        headers: impl Iterator<Item = &'h Header>,
+    ) -> Result<BTreeMap<RevisionId, Self>, StoreError> {
+        let bodies = store.body_lengths(kind)?.into_iter();
+        let with_size = |(revision_id, body)| {
+            (
+                revision_id,
+                Self {
+                    body,
+                    texts: Vec::new(),
+                },
+            )
+        };
+        let mut sizes: BTreeMap<_, _> = bodies.map(with_size).collect();
+        let mut headers = headers.filter(|header| !header.kept.is_empty()).peekable();
+        if headers.peek().is_none() {
+            return Ok(sizes);
+        }
+        let text_lengths = store.text_lengths()?;
+        for header in headers {
+            if let Some(size) = sizes.get_mut(&header.stamp) {
+                let digests = header.kept.iter();
+                size.texts = digests
+                    .filter_map(|digest| Some((*digest, *text_lengths.get(digest)?)))
+                    .collect();
+            }
+        }
+        Ok(sizes)
+    }
+}
+
+/// Returns the revisions that do not fit in `limit` bytes together with all newer ones. `revision_ids` is ordered
+/// oldest first.
+///
+/// The newest revision always fits. A file attached to several revisions counts once, and not at all if the newest
+/// revision needs it.
+fn over_limit<'s>(
+    revision_ids: &[RevisionId],
+    size: impl Fn(RevisionId) -> Option<&'s RevisionSize>,
+    limit: usize,
+) -> Vec<RevisionId> {
+    let mut total_bytes = 0_usize;
+    let mut counted = BTreeSet::new();
+    let mut evicted = Vec::new();
+    for (age, revision_id) in revision_ids.iter().rev().enumerate() {
+        let Some(size) = size(*revision_id) else {
+            continue;
+        };
+        let added = size.texts.iter();
+        let added = added.filter(|(digest, _)| counted.insert(*digest));
+        let added: usize = added.map(|(_, length)| length).sum();
+        let added = if age > 0 { added } else { 0 };
+        total_bytes = total_bytes.saturating_add(size.body).saturating_add(added);
+        if age > 0 && total_bytes > limit {
+            evicted.push(*revision_id);
+        }
+    }
+    evicted
+}
+
+impl Documents {
+    /// Sets the size limit for each document's history, and separately for its conflicts.
+    #[must_use]
+    pub fn with_history_bytes(mut self, bytes: usize) -> Self {
+        self.history_bytes = bytes;
+        self
+    }
+
+    /// Evicts revisions over the size limits, which older versions did not enforce, and compacts the store.
+    pub(crate) fn enforce_size_limits(&self) -> Result<(), StoreError> {
+        let mut has_dropped = false;
+        for kind in DocumentKind::ALL {
+            let history = self.lock_for_update(kind)?;
+            let emptied = self.bodies_to_evict(kind, &history, None);
+            let dropped = self.conflicts_to_evict(kind, &self.conflicts(kind));
+            if emptied.is_empty() && dropped.is_empty() {
+                continue;
+            }
+            tracing::info!(%kind, bodies = emptied.len(), conflicts = dropped.len(), "evicting old revisions that exceed the size limit");
+            has_dropped = true;
+            let change = StoreChange {
+                evicted_bodies: emptied,
+                evicted_conflicts: dropped,
+                ..self.empty_change(kind)
+            };
+            self.commit(kind, &change)?;
+        }
+        match has_dropped {
+            true => self.store.reclaim(),
+            false => Ok(()),
+        }
+    }
+
+    /// Returns the revisions in `history` whose bodies must be evicted once `document` is stored.
+    pub(super) fn bodies_to_evict(
+        &self,
+        kind: DocumentKind,
+        history: &History,
+        document: Option<&Document>,
+    ) -> Vec<RevisionId> {
+        let sizes = self.cache(kind).sizes.lock();
+        let incoming = document.map(|document| (document.revision_id(), RevisionSize::of(document)));
+        let size = |revision_id: RevisionId| match &incoming {
+            Some((incoming, size)) if *incoming == revision_id => Some(size),
+            _ => sizes.get(&revision_id),
+        };
+        over_limit(history.revision_ids(), size, self.history_bytes)
+    }
+
+    /// Returns the lowest `conflicts` that exceed the size limit.
+    pub(super) fn conflicts_to_evict(&self, kind: DocumentKind, conflicts: &[Conflict]) -> Vec<RevisionId> {
+        let sizes = self.cache(kind).sizes.lock();
+        let revision_ids = conflicts.iter().map(|conflict| conflict.header.stamp);
+        let revision_ids: Vec<_> = revision_ids.collect();
+        over_limit(&revision_ids, |revision_id| sizes.get(&revision_id), self.history_bytes)
+    }
+
+    /// Updates the cached revision sizes after `change`.
+    pub(super) fn update_sizes(&self, kind: DocumentKind, change: &StoreChange) {
+        let mut sizes = self.cache(kind).sizes.lock();
+        let added = change.put.iter();
+        let added = added.chain(change.conflict.iter().map(|(document, _)| document));
+        sizes.extend(added.map(|document| (document.revision_id(), RevisionSize::of(document))));
+        let removed = change.trimmed.iter().chain(&change.evicted_bodies);
+        for revision_id in removed.chain(&change.evicted_conflicts) {
+            sizes.remove(revision_id);
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use hafleet_model::{Revision, Term};
+
+    use super::*;
+
+    #[test]
+    fn evicts_oldest_but_never_newest() {
+        let revision_id = |sequence| RevisionId {
+            revision: Revision::new(Term(1), sequence),
+            digest: Digest::of(b""),
+        };
+        let revision_ids: Vec<_> = (1..=5).map(revision_id).collect();
+        let size = RevisionSize {
+            body: 10,
+            texts: Vec::new(),
+        };
+        let size_of = |revision_id: RevisionId| (revision_id.revision.sequence != 3).then_some(&size);
+        assert_eq!(
+            over_limit(&revision_ids, size_of, 30),
+            [revision_id(1)],
+            "the third body is already evicted"
+        );
+        assert_eq!(over_limit(&revision_ids, size_of, 40), []);
+        assert_eq!(over_limit(&revision_ids, size_of, 5), [revision_id(4), revision_id(2), revision_id(1)]);
+    }
+
+    #[test]
+    fn shared_file_counts_once() {
+        let revision_id = |sequence| RevisionId {
+            revision: Revision::new(Term(1), sequence),
+            digest: Digest::of(b""),
+        };
+        let with_text = |text: &str| RevisionSize {
+            body: 1,
+            texts: vec![(Digest::of(text.as_bytes()), 100)],
+        };
+        let sizes = [with_text("old"), with_text("new"), with_text("new"), with_text("new")];
+        let revision_ids: Vec<_> = (0..4).map(revision_id).collect();
+        let size = |revision_id: RevisionId| sizes.get(usize::try_from(revision_id.revision.sequence).ok()?);
+        assert_eq!(over_limit(&revision_ids, size, 103), [revision_id(0)]);
+        assert_eq!(over_limit(&revision_ids, size, 104), []);
+    }
+}

@@ -1,0 +1,98 @@
+//! Detects two machines that run as the same node.
+//!
+//! A cloned machine has the original's certificate, data and node ID, so each start of one would end the other's run,
+//! indefinitely. A starting agent therefore first checks whether the node is already running elsewhere, and if so
+//! leaves it running.
+
+use std::collections::BTreeSet;
+use std::net::SocketAddr;
+use std::path::Path;
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use futures_util::future::join_all;
+use hafleet_identity::{Credentials, ExpectedPeer, connect};
+use hafleet_kit::file;
+use parking_lot::Mutex;
+
+use crate::exchange::client::peer_client;
+use crate::exchange::wire;
+
+/// The timeout for resolving a seed, and for probing an address.
+const PROBE_TIMEOUT: Duration = Duration::from_millis(1_500);
+/// How long a duplicate is reported after it was last rejected. A duplicate retries every few seconds for as long as it
+/// exists.
+const REPORT_TTL: Duration = Duration::from_secs(45);
+/// The number of this node's previous addresses that are remembered.
+const MAX_PREVIOUS_ADDRESSES: usize = 4;
+
+/// The address of the most recently rejected duplicate, and the time of the rejection.
+#[derive(Debug, Default)]
+pub(crate) struct DuplicateTracker(Mutex<Option<(SocketAddr, Instant)>>);
+
+impl DuplicateTracker {
+    pub(crate) fn record(&self, address: SocketAddr) {
+        let mut last = self.0.lock();
+        *last = Some((address, Instant::now()));
+    }
+
+    pub(crate) fn recent(&self) -> Option<SocketAddr> {
+        let last = self.0.lock();
+        let (address, rejected_at) = (*last)?;
+        (rejected_at.elapsed() < REPORT_TTL).then_some(address)
+    }
+}
+
+/// Returns the address at which this node is already running, if any, and notifies that instance.
+///
+/// Probes the `seeds` and the node's previous addresses, which `file` stores. If there is no duplicate, records
+/// `local_address` in `file`.
+pub async fn find_duplicate_node(
+    credentials: &Arc<Credentials>,
+    local_address: SocketAddr,
+    seeds: &[String],
+    file: &Path,
+) -> Option<SocketAddr> {
+    let contents = std::fs::read_to_string(file).unwrap_or_default();
+    let previous = contents.lines().filter_map(|line| line.parse().ok());
+    let previous: Vec<SocketAddr> = previous.filter(|address| *address != local_address).collect();
+    let resolved = join_all(seeds.iter().map(|seed| async move {
+        let lookup = tokio::time::timeout(PROBE_TIMEOUT, tokio::net::lookup_host(seed)).await;
+        lookup.ok()?.ok().map(Vec::from_iter)
+    }));
+    let resolved = resolved.await.into_iter().flatten().flatten();
+    let candidates: BTreeSet<_> = resolved.chain(previous.iter().copied()).collect();
+    let probes = candidates.into_iter().filter(|address| *address != local_address);
+    let probes = probes.map(|address| async move {
+        let is_duplicate = tokio::time::timeout(PROBE_TIMEOUT, probe(credentials, local_address, address));
+        is_duplicate.await.unwrap_or_default().then_some(address)
+    });
+    let duplicate = join_all(probes).await.into_iter().flatten().next();
+    if duplicate.is_none() && !contents.starts_with(&format!("{local_address}\n")) {
+        let lines = previous
+            .iter()
+            .take(MAX_PREVIOUS_ADDRESSES)
+            .map(|address| format!("{address}\n"));
+        let text = format!("{local_address}\n{}", lines.collect::<String>());
+        if let Err(error) = file::write(file, text.as_bytes(), file::PRIVATE) {
+            tracing::warn!(%error, "failed to record this node's address");
+        }
+    }
+    duplicate
+}
+
+/// Returns whether a node with this node's identity responds at `address`. If so, sends it `local_address`.
+async fn probe(credentials: &Arc<Credentials>, local_address: SocketAddr, address: SocketAddr) -> bool {
+    let connected = connect(credentials, &address.to_string(), ExpectedPeer::AnyNode).await;
+    let Ok(connection) = connected else {
+        return false;
+    };
+    if connection.peer != *credentials.identity() {
+        return false;
+    }
+    // The running instance rejects the stream and records the sender as a duplicate.
+    let _ = peer_client(connection.channel)
+        .gossip(tokio_stream::iter([wire::opening(local_address)]))
+        .await;
+    true
+}

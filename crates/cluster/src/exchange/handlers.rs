@@ -1,0 +1,153 @@
+//! Transport-independent handlers for the peer protocol's document RPCs.
+//!
+//! Each handler is atomic: no other request can intervene between a promise and the read or write that depends on it.
+
+use std::sync::Arc;
+
+use hafleet_model::{Digest, Document, DocumentKind, NodeId, FleetId, RevisionId, Term};
+
+use crate::documents::{AdoptError, Documents, AdoptOutcome, origins_differ};
+use crate::store::StoreError;
+use crate::terms::is_far_above;
+
+/// The reason why a node rejects a peer's request.
+#[derive(Debug, thiserror::Error)]
+pub enum HandlerError {
+    /// This node has made a conflicting promise. The caller must claim a term above the given one.
+    #[error("this node has already seen term {0}")]
+    LaterTerm(Term),
+    #[error("revision not found on this node")]
+    NotFound,
+    #[error("{}", AdoptError::NotVetted)]
+    RevocationCheckPending,
+    /// This node's view may be outdated after a stall.
+    #[error("this agent stalled and is refreshing its view of the fleet")]
+    Stalled,
+    /// The request is malformed or implausible.
+    #[error("{0}")]
+    Invalid(String),
+    #[error(transparent)]
+    Store(#[from] StoreError),
+}
+
+/// Rejects requests, including those for promises, until this node has the revocation lists.
+fn require_revocation_check(documents: &Documents) -> Result<(), HandlerError> {
+    match documents.revocation_check().is_finished() {
+        true => Ok(()),
+        false => Err(HandlerError::RevocationCheckPending),
+    }
+}
+
+/// Promises `term` to `leader`, and returns the ID of each document's newest revision.
+///
+/// # Errors
+/// Fails if this term or a later one was promised to another leader, or if the promise cannot be persisted.
+pub fn heads(
+    documents: &Documents,
+    leader: &NodeId,
+    term: Term,
+) -> Result<Vec<(DocumentKind, RevisionId)>, HandlerError> {
+    require_revocation_check(documents)?;
+    check_term(documents, term)?;
+    let heads = documents.with_promise((leader, term), || documents.heads())?;
+    heads.map_err(HandlerError::LaterTerm)
+}
+
+/// The leader that pushes a revision.
+#[derive(Debug, Clone, Copy)]
+pub struct Leader<'l> {
+    pub id: &'l NodeId,
+    pub term: Term,
+    /// The identity of the leader's fleet, if it has one.
+    pub origin: Option<FleetId>,
+}
+
+/// Stores a revision pushed by `leader`. A revision from another fleet becomes a conflict.
+///
+/// # Errors
+/// Fails if this term or a later one was promised to another leader, if the revision is invalid, or if the store fails.
+pub fn store(
+    documents: &Documents,
+    leader: Leader<'_>,
+    document: Document,
+    ancestry: &[RevisionId],
+) -> Result<AdoptOutcome, HandlerError> {
+    require_revocation_check(documents)?;
+    let Leader { id, term, origin } = leader;
+    if document.revision().term > term {
+        return Err(HandlerError::Invalid(
+            "the revision's term is higher than its leader's term".to_owned(),
+        ));
+    }
+    check_term(documents, term)?;
+    let (kind, revision_id) = (document.kind(), document.revision_id());
+    let adopted = documents.with_promise((id, term), || {
+        match origins_differ(documents.effective_origin(), origin) {
+            true => documents.store_foreign(document),
+            false => documents.adopt(document, ancestry, false),
+        }
+    })?;
+    let outcome = adopted
+        .map_err(HandlerError::LaterTerm)?
+        .map_err(|error| match error {
+            AdoptError::Store(error) => HandlerError::Store(error),
+            other => HandlerError::Invalid(other.to_string()),
+        })?;
+    tracing::debug!(%kind, stamp = %revision_id, %term, ?outcome, "received a pushed revision");
+    Ok(outcome)
+}
+
+/// Rejects an implausibly high term, because a promise for it could never be undone.
+fn check_term(documents: &Documents, term: Term) -> Result<(), HandlerError> {
+    let known = documents.highest_term()?;
+    match is_far_above(term, known) {
+        true => Err(HandlerError::Invalid(format!(
+            "term {term} is implausibly high; the highest term known to this node is {known}"
+        ))),
+        false => Ok(()),
+    }
+}
+
+/// Returns the requested revision, or else the newest, together with its ancestry. The revision may be a conflict.
+///
+/// A revision in the history is labelled with this fleet's identity, even if it was adopted from another fleet before
+/// this fleet had an identity.
+///
+/// # Errors
+/// Fails if the revision is not stored, or if the store fails.
+pub fn fetch(
+    documents: &Documents,
+    kind: DocumentKind,
+    revision_id: Option<RevisionId>,
+) -> Result<(Document, Vec<RevisionId>), HandlerError> {
+    // Read the identity before the history, because a switch of fleets clears the history first.
+    let local_origin = documents.origin();
+    let stored = match revision_id {
+        Some(revision_id) => documents.revision_by_id(kind, revision_id)?,
+        None => documents.newest(kind).map(|document| (*document).clone()),
+    };
+    let document = stored.ok_or(HandlerError::NotFound)?;
+    let document = match local_origin.filter(|_| documents.is_in_history(kind, document.revision_id())) {
+        Some(local_origin) => document.with_fleet_id(local_origin),
+        None => document,
+    };
+    let ancestry = documents.ancestry(kind, document.revision_id());
+    Ok((document, ancestry))
+}
+
+/// Returns the content of an attached file, by its digest.
+///
+/// # Errors
+/// Fails if the file is not stored, or if the store fails.
+pub fn text(documents: &Documents, digest: Digest) -> Result<Arc<str>, HandlerError> {
+    documents.text(digest)?.ok_or(HandlerError::NotFound)
+}
+
+/// Returns the IDs of the conflicts of `kind`.
+pub fn conflicts(documents: &Documents, kind: DocumentKind) -> Vec<RevisionId> {
+    let conflicts = documents.conflicts(kind);
+    conflicts
+        .iter()
+        .map(|conflict| conflict.header.stamp)
+        .collect()
+}

@@ -1,0 +1,41 @@
+//! The behaviour of a node whose disk is unresponsive. It cannot persist anything, so it gives up leadership until the
+//! disk recovers.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use hafleet_model::report::NodeCondition;
+use hafleet_model::{NodeId, Term};
+
+use crate::facts::Facts;
+use crate::leadership::Role;
+use crate::roster::GossipState;
+use crate::view::LeadershipStatus;
+
+/// How long a membership refresh may block on the disk before peers are notified.
+pub const DISK_TIMEOUT: Duration = Duration::from_secs(2);
+/// The reason that the node reports to its peers.
+pub(crate) const REASON: &str = "the disk that holds the agent's store is not responding";
+
+/// Returns the facts to publish while the disk is unresponsive. They withdraw any leadership claim, because peers would
+/// otherwise wait for a leader that cannot write.
+pub fn degraded_facts(last_facts: &Facts) -> Facts {
+    let mut facts = last_facts.clone();
+    let report = Arc::make_mut(&mut facts.report);
+    report.claim = None;
+    report.unfit = Some(REASON.to_owned());
+    report
+        .troubles
+        .insert(NodeCondition::Disk, REASON.to_owned());
+    facts
+}
+
+/// Returns the leadership status in the meantime, which follows any leader seen in gossip. `term` is the last known
+/// term.
+pub fn leadership_status(gossip_state: &GossipState, local_id: &NodeId, term: Term) -> LeadershipStatus {
+    let reason = REASON.to_owned();
+    let role = gossip_state.leader().map_or(Role::Unfit { reason }, |(id, term)| {
+        Role::Follower(id.clone(), term)
+    });
+    LeadershipStatus::from_role(&role, local_id, term)
+}

@@ -1,0 +1,364 @@
+//! Cluster startup: loads the store, builds the components and spawns their tasks.
+
+use std::collections::BTreeMap;
+use std::net::SocketAddr;
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use chitchat::{
+    ChitchatConfig, ChitchatHandle, ChitchatId, ChitchatMessage, FailureDetectorConfig,
+    spawn_chitchat,
+};
+use hafleet_model::report::NodeReport;
+use tokio::sync::{Mutex, Notify, mpsc, watch};
+use tokio::task::JoinHandle;
+use tokio_util::sync::CancellationToken;
+
+use crate::PeerServer;
+use crate::clock::{Clock, now_ms};
+use crate::cluster::{ClusterError, Shared};
+use crate::config::{ClusterConfig, KeyProvider};
+use crate::documents::Documents;
+use crate::driver::Driver;
+use crate::exchange::server::PeerService;
+use crate::facts;
+use crate::gather::ConflictGatherer;
+use crate::gossip::{FrameRules, GossipTransport, Inbox};
+use crate::gossip_reader::GossipReader;
+use crate::limits::MAX_MESSAGE_LEN;
+use crate::links::Links;
+use crate::membership::{Membership, MembershipConfig, LocalReport};
+use crate::network::Network;
+use crate::repair::Repairer;
+use crate::seeds::Seeds;
+use crate::storage::offload;
+use crate::store::{Store, StoreError};
+use crate::succession::SuccessionRunner;
+use crate::view::View;
+use crate::write::Writer;
+
+/// The threshold of gossip's phi accrual failure detector.
+const PHI_THRESHOLD: f64 = 8.0;
+/// The number of heartbeat intervals that the failure detector averages. Each sample takes 8 bytes per peer, so
+/// thousands of samples would take megabytes in a large fleet.
+const HEARTBEAT_SAMPLES: usize = 100;
+/// How long gossip retains a dead node. This is long enough for every node to learn of the failure, and short enough
+/// that a crash-looping agent does not fill the digests with its old generations.
+const DEAD_NODE_GRACE_PERIOD: Duration = Duration::from_secs(300);
+
+/// Starts the cluster's tasks on this node.
+pub(crate) async fn start(
+    config: ClusterConfig,
+    store: Arc<Store>,
+    network: Arc<dyn Network>,
+) -> Result<(Shared, PeerServer), ClusterError> {
+    check_identity(&config, &*network)?;
+    let components = Components::new(&config, store, network).await?;
+    components.run(config).await
+}
+
+fn check_identity(config: &ClusterConfig, network: &dyn Network) -> Result<(), ClusterError> {
+    let identity = network.identity();
+    if identity.fleet != config.fleet || identity.node_id() != Some(&config.node_id) {
+        return Err(ClusterError::IdentityMismatch {
+            found: identity.to_string(),
+            node: config.node_id.clone(),
+            fleet: config.fleet.clone(),
+        });
+    }
+    let granted = network.permitted_addresses();
+    if !granted.is_empty() && !granted.contains(&config.address.ip()) {
+        let granted: Vec<_> = granted.iter().map(ToString::to_string).collect();
+        return Err(ClusterError::AddressNotGranted {
+            address: config.address.ip(),
+            granted: granted.join(", "),
+        });
+    }
+    Ok(())
+}
+
+/// The components that the cluster's tasks share.
+struct Components {
+    store: Arc<Store>,
+    documents: Arc<Documents>,
+    links: Arc<Links>,
+    network: Arc<dyn Network>,
+    generation: u64,
+    wake: Arc<Notify>,
+    /// Notified whenever chitchat has processed a message.
+    gossip_processed: Arc<Notify>,
+    stop: CancellationToken,
+}
+
+impl Components {
+    async fn new(
+        config: &ClusterConfig,
+        store: Arc<Store>,
+        network: Arc<dyn Network>,
+    ) -> Result<Self, ClusterError> {
+        let (wake, stop) = (Arc::new(Notify::new()), CancellationToken::new());
+        let interval = config.timing.gossip_interval;
+        let (node, history_limit) = (config.node_id.clone(), config.history_limit);
+        let history_bytes = config.history_bytes;
+        let (task_store, task_wake) = (Arc::clone(&store), Arc::clone(&wake));
+        let load = offload(move || {
+            let generation = task_store.begin_generation(&node, now_ms())?;
+            let documents = Documents::load(task_store, Clock::system(), history_limit, task_wake)?;
+            let documents = documents.with_history_bytes(history_bytes);
+            if let Err(error) = documents.enforce_size_limits() {
+                tracing::warn!(%error, "failed to prune old revisions that exceed the size limit");
+            }
+            Ok::<_, StoreError>((generation, documents))
+        });
+        let (generation, documents) = load.await.ok_or(ClusterError::Stopping)??;
+        let links = Links::new(
+            Arc::clone(&network),
+            config.address,
+            interval,
+            Arc::clone(&wake),
+            stop.clone(),
+        );
+        if config.requires_revocation_check {
+            documents.revocation_check().begin();
+        }
+        let documents = Arc::new(documents);
+        Ok(Self {
+            store,
+            documents,
+            links,
+            network,
+            generation,
+            wake,
+            gossip_processed: Arc::default(),
+            stop,
+        })
+    }
+
+    async fn run(self, config: ClusterConfig) -> Result<(Shared, PeerServer), ClusterError> {
+        let rules = FrameRules::new(
+            config.fleet.clone(),
+            config.node_id.clone(),
+            self.generation,
+        );
+        let key_shares = config.key_provider.clone();
+        let (inbox, inbox_receiver) = Inbox::new(rules.clone(), self.stop.clone());
+        self.links.set_inbox(inbox.clone());
+        let report = initial_report(&config, self.generation);
+        let local_report = LocalReport::new(report, Arc::clone(&self.wake));
+        let membership = self.load_membership(&config, &local_report).await?;
+        let first_view = membership.initial_view()?;
+        let membership = Arc::new(parking_lot::Mutex::new(membership));
+        let (view_sender, view) = watch::channel(Arc::new(first_view));
+        let chitchat = self.start_gossip(&config, inbox_receiver.frames).await?;
+        let seeds = Seeds::start(
+            config.seeds.clone(),
+            Arc::clone(&self.wake),
+            self.stop.clone(),
+        );
+        tokio::spawn(self.repairer(&config, view.clone()).run());
+        tokio::spawn(self.gatherer(&config, view.clone()).run());
+        let writer = self.writer(&config, view.clone());
+        let successor = SuccessionRunner {
+            local_id: config.node_id.clone(),
+            documents: Arc::clone(&self.documents),
+            links: Arc::clone(&self.links),
+            membership: Arc::clone(&membership),
+            timeout: config.timing.stall_threshold,
+            wake: Arc::clone(&self.wake),
+        };
+        let server = peer_server(
+            &self.documents,
+            &inbox,
+            &self.links,
+            key_shares,
+            &membership,
+        );
+        let driver = Driver {
+            local_id: config.node_id,
+            gossip_interval: config.timing.gossip_interval,
+            chitchat: Arc::clone(&chitchat),
+            rules,
+            links: Arc::clone(&self.links),
+            seeds,
+            membership,
+            succession_runner: successor,
+            view: view_sender,
+            openings: inbox_receiver.openings,
+            wake: self.wake,
+            gossip_processed: self.gossip_processed,
+            gossip_reader: GossipReader::new(config.timing.gossip_interval),
+            refreshed_at: Instant::now(),
+            stop: self.stop.clone(),
+            published: BTreeMap::new(),
+            facts: None,
+            store: self.store,
+        };
+        let (failed, failure) = watch::channel(None);
+        let driver = spawn_supervised(driver, chitchat, failed, self.stop.clone());
+        let shared = Shared {
+            documents: self.documents,
+            writer,
+            local_report,
+            links: self.links,
+            inbox,
+            network: self.network,
+            view,
+            failure,
+            driver: Mutex::new(Some(driver)),
+            stop: self.stop,
+        };
+        Ok((shared, server))
+    }
+
+    async fn load_membership(
+        &self,
+        config: &ClusterConfig,
+        local_report: &Arc<LocalReport>,
+    ) -> Result<Membership, ClusterError> {
+        let membership_config = MembershipConfig {
+            local_id: config.node_id.clone(),
+            timing: config.timing,
+            retention: config.member_retention,
+            parse_removed: config.parse_removed,
+        };
+        let (store, documents) = (Arc::clone(&self.store), Arc::clone(&self.documents));
+        let local_report = Arc::clone(local_report);
+        let load = move || Membership::new(membership_config, store, documents, local_report, Clock::system());
+        Ok(offload(load).await.ok_or(ClusterError::Stopping)??)
+    }
+
+    async fn start_gossip(
+        &self,
+        config: &ClusterConfig,
+        frames: mpsc::Receiver<(SocketAddr, ChitchatMessage)>,
+    ) -> Result<Arc<ChitchatHandle>, ClusterError> {
+        let transport =
+            GossipTransport::new(Arc::clone(&self.links), frames, Arc::clone(&self.gossip_processed));
+        let config = chitchat_config(config, self.generation);
+        let started = spawn_chitchat(config, Vec::new(), &transport).await;
+        started.map(Arc::new).map_err(|error| ClusterError::Gossip {
+            reason: error.to_string(),
+        })
+    }
+
+    fn repairer(&self, config: &ClusterConfig, view: watch::Receiver<Arc<View>>) -> Repairer {
+        Repairer {
+            documents: Arc::clone(&self.documents),
+            links: Arc::clone(&self.links),
+            view,
+            grace: config.timing.gossip_interval / 4,
+            interval: config.timing.gossip_interval * 2,
+            stop: self.stop.clone(),
+        }
+    }
+
+    fn gatherer(&self, config: &ClusterConfig, view: watch::Receiver<Arc<View>>) -> ConflictGatherer {
+        ConflictGatherer {
+            documents: Arc::clone(&self.documents),
+            links: Arc::clone(&self.links),
+            view,
+            retry_delay: config.timing.gossip_interval * 2,
+            stop: self.stop.clone(),
+        }
+    }
+
+    fn writer(&self, config: &ClusterConfig, view: watch::Receiver<Arc<View>>) -> Writer {
+        Writer {
+            local_id: config.node_id.clone(),
+            documents: Arc::clone(&self.documents),
+            links: Arc::clone(&self.links),
+            view,
+            push_timeout: config.timing.push_timeout,
+            prepared_terms: Default::default(),
+            acknowledged: Default::default(),
+        }
+    }
+}
+
+fn peer_server(
+    documents: &Arc<Documents>,
+    inbox: &Inbox,
+    links: &Arc<Links>,
+    key_shares: Option<Arc<dyn KeyProvider>>,
+    membership: &Arc<parking_lot::Mutex<Membership>>,
+) -> PeerServer {
+    let service = PeerService {
+        documents: Arc::clone(documents),
+        inbox: inbox.clone(),
+        links: Arc::clone(links),
+        key_provider: key_shares,
+        membership: Arc::clone(membership),
+    };
+    PeerServer::new(service)
+        .max_decoding_message_size(MAX_MESSAGE_LEN)
+        .max_encoding_message_size(MAX_MESSAGE_LEN)
+}
+
+/// Spawns the driver, and reports to `failed` if the driver or gossip exits before shutdown.
+fn spawn_supervised(
+    driver: Driver,
+    chitchat: Arc<ChitchatHandle>,
+    failed: watch::Sender<Option<Arc<ClusterError>>>,
+    stop: CancellationToken,
+) -> JoinHandle<()> {
+    tokio::spawn(async move {
+        let mut driver_task = tokio::spawn(driver.run());
+        let error = tokio::select! {
+            result = &mut driver_task => match result {
+                Ok(Ok(())) if stop.is_cancelled() => None,
+                Ok(Ok(())) => Some(ClusterError::Driver { reason: "the task returned unexpectedly".to_owned() }),
+                Ok(Err(error)) => Some(error),
+                Err(error) => Some(ClusterError::Driver { reason: error.to_string() }),
+            },
+            result = chitchat.termination_watcher() => Some(ClusterError::Gossip {
+                reason: result.err().map_or_else(|| "the task returned unexpectedly".to_owned(), |error| error.to_string()),
+            }),
+        };
+        if let Some(error) = error {
+            tracing::error!(%error, "fatal cluster error");
+            failed.send_replace(Some(Arc::new(error)));
+        }
+        stop.cancelled().await;
+        chitchat.abort();
+        driver_task.abort();
+    })
+}
+
+fn initial_report(config: &ClusterConfig, generation: u64) -> NodeReport {
+    NodeReport {
+        data_address: config.data_address,
+        addresses: config.addresses.clone(),
+        ports: Some(config.ports.clone()),
+        weight: config.weight,
+        zone: config.zone.clone(),
+        is_witness: config.is_witness,
+        instance: config.instance.clone(),
+        version: config.version.clone(),
+        sealing_key: config.sealing_key.clone(),
+        ..facts::blank_report(config.node_id.clone(), generation, config.address)
+    }
+}
+
+fn chitchat_config(config: &ClusterConfig, generation: u64) -> ChitchatConfig {
+    let interval = config.timing.gossip_interval;
+    ChitchatConfig {
+        chitchat_id: ChitchatId::new(config.node_id.as_str(), generation, config.address),
+        cluster_id: config.fleet.to_string(),
+        gossip_interval: interval,
+        listen_addr: config.address,
+        // `Links` connects to the seeds and introduces those that respond to chitchat.
+        seed_nodes: Vec::new(),
+        failure_detector_config: FailureDetectorConfig {
+            phi_threshold: PHI_THRESHOLD,
+            initial_interval: interval,
+            max_interval: interval * 10,
+            dead_node_grace_period: DEAD_NODE_GRACE_PERIOD,
+            sampling_window_size: HEARTBEAT_SAMPLES,
+        },
+        marked_for_deletion_grace_period: DEAD_NODE_GRACE_PERIOD * 12,
+        catchup_callback: None,
+        // The predicate only affects chitchat's watchers, of which there are none. Without it, chitchat would copy the
+        // state of all nodes for them on every change.
+        extra_liveness_predicate: Some(Box::new(|_| false)),
+    }
+}

@@ -1,0 +1,114 @@
+//! Verifies that a store reopened after a disk error is the one that the agent was using.
+//!
+//! A failed disk may be unmounted and remounted while the agent runs. In between, the path is empty or shows an older
+//! file under the mount point, and the disk may return with an old copy. Continuing with either would lose terms and
+//! promises.
+
+use std::path::Path;
+
+use hafleet_model::{NodeId, Term};
+use parking_lot::Mutex;
+use redb::{Database, ReadableDatabase as _, TableError};
+
+use super::{TransactionError, GENERATION, META, META_TEXT, NODE, StoreError, TERM};
+
+/// The minimum state that a reopened store must have. Also caches the highest term.
+#[derive(Debug, Default)]
+pub(super) struct ReopenGuard {
+    state: Mutex<ExpectedState>,
+}
+
+#[derive(Debug, Default)]
+struct ExpectedState {
+    /// The node ID and generation of this run.
+    run: Option<(NodeId, u64)>,
+    /// The highest term that was read or successfully written.
+    term: Option<Term>,
+    /// The highest term whose write was attempted. It may be durable even if the write failed.
+    attempted_term: Term,
+}
+
+/// The identifying state read from a reopened file.
+#[derive(Debug, Default)]
+struct StoredState {
+    node: Option<String>,
+    generation: u64,
+    term: Term,
+}
+
+impl ReopenGuard {
+    /// Records the node ID and generation of this run.
+    pub(super) fn record_run(&self, node: &NodeId, generation: u64) {
+        self.state.lock().run = Some((node.clone(), generation));
+    }
+
+    /// Returns the cached highest term, or `None` if it must be read from the store.
+    pub(super) fn term(&self) -> Option<Term> {
+        let state = self.state.lock();
+        state.term.filter(|term| *term >= state.attempted_term)
+    }
+
+    /// Records a term that was read or successfully written.
+    pub(super) fn record_term(&self, term: Term) {
+        let mut state = self.state.lock();
+        state.term = state.term.max(Some(term));
+    }
+
+    /// Records a term that is about to be written.
+    pub(super) fn record_attempted_term(&self, term: Term) {
+        let mut state = self.state.lock();
+        state.attempted_term = state.attempted_term.max(term);
+    }
+
+    /// Rejects `database` if it is not the store that was originally opened at `path`.
+    pub(super) fn verify(&self, database: &Database, path: &Path) -> Result<(), StoreError> {
+        let stored = StoredState::read(database).map_err(|failure| failure.with_path(path))?;
+        self.state
+            .lock()
+            .mismatch(&stored)
+            .map_or(Ok(()), |reason| {
+                Err(StoreError::Replaced {
+                    path: path.to_owned(),
+                    reason,
+                })
+            })
+    }
+}
+
+impl ExpectedState {
+    fn mismatch(&self, stored: &StoredState) -> Option<String> {
+        let (node, generation) = self.run.as_ref()?;
+        if stored.node.as_deref() != Some(node.as_str()) {
+            let owner = stored.node.as_deref().unwrap_or("no node");
+            return Some(format!("it belongs to {owner}"));
+        }
+        if stored.generation < *generation {
+            return Some("it predates the start of this agent".to_owned());
+        }
+        let known = self.term.filter(|known| stored.term < *known)?;
+        Some(format!(
+            "its term is {}, but term {known} was already stored",
+            stored.term
+        ))
+    }
+}
+
+impl StoredState {
+    fn read(database: &Database) -> Result<Self, TransactionError> {
+        let transaction = database.begin_read()?;
+        let numbers = match transaction.open_table(META) {
+            // The file was empty, so the database has no tables yet.
+            Err(TableError::TableDoesNotExist(_)) => return Ok(Self::default()),
+            numbers => numbers?,
+        };
+        let number = |key| -> Result<u64, TransactionError> {
+            Ok(numbers.get(key)?.map_or(0, |number| number.value()))
+        };
+        let texts = transaction.open_table(META_TEXT)?;
+        Ok(Self {
+            node: texts.get(NODE)?.map(|node| node.value().to_owned()),
+            generation: number(GENERATION)?,
+            term: Term(number(TERM)?),
+        })
+    }
+}

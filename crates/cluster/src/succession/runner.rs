@@ -1,0 +1,97 @@
+//! Performs the RPCs of a succession attempt.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use futures_util::stream::{FuturesUnordered, StreamExt as _};
+use hafleet_model::NodeId;
+use parking_lot::Mutex;
+use tokio::sync::Notify;
+
+use super::rules::{SuccessionAction, SuccessionOutcome, Succession};
+use crate::documents::Documents;
+use crate::exchange::client::{PeerCallError, PeerHandle};
+use crate::links::Links;
+use crate::membership::Membership;
+use crate::storage::offload;
+use crate::view::View;
+
+/// Drives a [`Succession`] over the network.
+#[derive(Debug, Clone)]
+pub(crate) struct SuccessionRunner {
+    pub(crate) local_id: NodeId,
+    pub(crate) documents: Arc<Documents>,
+    pub(crate) links: Arc<Links>,
+    pub(crate) membership: Arc<Mutex<Membership>>,
+    /// The timeout per RPC.
+    pub(crate) timeout: Duration,
+    /// Wakes the driver.
+    pub(crate) wake: Arc<Notify>,
+}
+
+impl SuccessionRunner {
+    /// Runs one attempt, waits for the backoff if it failed, and then wakes the driver.
+    pub(crate) async fn attempt(self, view: Arc<View>) {
+        let outcome = self.query_leaders(Succession::begin(&self.local_id, &view)).await;
+        tracing::debug!(?outcome, "succession attempt finished");
+        let membership = Arc::clone(&self.membership);
+        let backoff = offload(move || membership.lock().on_succession_finished(outcome)).await;
+        tokio::time::sleep(backoff.unwrap_or_default()).await;
+        self.wake.notify_one();
+    }
+
+    async fn query_leaders(&self, mut succession: Succession) -> SuccessionOutcome {
+        let requests = succession.peers().into_iter().map(|id| async {
+            let response = match self.peer(&id) {
+                Some(mut peer) => peer.reachable_leader().await,
+                None => Err(PeerCallError::Unavailable("the peer is not connected".to_owned())),
+            };
+            (id, response)
+        });
+        let mut responses: FuturesUnordered<_> = requests.collect();
+        while let Some((id, response)) = responses.next().await {
+            match succession.on_leader_response(&id, response) {
+                SuccessionAction::Wait => {}
+                SuccessionAction::RequestPromises(peers) => return self.request_promises(succession, peers).await,
+                SuccessionAction::Finish(outcome) => return outcome,
+            }
+        }
+        SuccessionOutcome::NoQuorum
+    }
+
+    async fn request_promises(&self, succession: Succession, peers: Vec<NodeId>) -> SuccessionOutcome {
+        let documents = Arc::clone(&self.documents);
+        let membership = Arc::clone(&self.membership);
+        let promise = move || {
+            // A leader may have appeared while the peers were queried. A new term would only interrupt its writes.
+            let leader = membership.lock().reachable_leader().ok()?;
+            if leader.is_some() {
+                return None;
+            }
+            let mut succession = succession;
+            let term = succession.start_vote(&documents).ok()?;
+            Some((succession, term))
+        };
+        let Some((mut succession, term)) = offload(promise).await.flatten() else {
+            return SuccessionOutcome::NoQuorum;
+        };
+        let requests = peers.into_iter().map(|id| async {
+            let has_promised = match self.peer(&id) {
+                Some(mut peer) => peer.heads(term).await.is_ok(),
+                None => false,
+            };
+            (id, has_promised)
+        });
+        let mut responses: FuturesUnordered<_> = requests.collect();
+        while let Some((id, has_promised)) = responses.next().await {
+            if let SuccessionAction::Finish(outcome) = succession.on_promise(&id, has_promised) {
+                return outcome;
+            }
+        }
+        SuccessionOutcome::NoQuorum
+    }
+
+    fn peer(&self, id: &NodeId) -> Option<PeerHandle> {
+        Some(PeerHandle::new(self.links.channel(id)?, self.timeout))
+    }
+}

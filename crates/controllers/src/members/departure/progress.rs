@@ -1,0 +1,430 @@
+//! Decides when a drained node can be stopped.
+//!
+//! The node must be out of DNS and resolver caches, hold no floating IP, and have no connections. This module does no
+//! I/O: the caller supplies the responses of the leader and the node, and the time.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use hafleet_api::convert::duration;
+use hafleet_api::v1;
+use hafleet_model::NodeId;
+use tokio::time::Instant;
+
+/// The assumed propagation time of a change whose sync time the current leader does not know. Route53 propagates
+/// changes within 60 s under normal conditions (Developer Guide, "Adding records").
+const ASSUMED_PROPAGATION_TIME: Duration = Duration::from_secs(60);
+
+/// The drain progress of one node.
+#[derive(Debug)]
+pub(super) struct Departure {
+    node: String,
+    /// Keyed by zone and DNS name.
+    history: BTreeMap<(String, String), NameHistory>,
+    dns: DnsProgress,
+    /// The floating IPs that the node still holds.
+    floating_ips: Vec<String>,
+    connections: ConnectionCount,
+}
+
+/// Observations of one DNS name. Times use the local monotonic clock, so clock skew between nodes has no effect.
+#[derive(Debug, Default)]
+struct NameHistory {
+    /// The longest TTL observed on the name's address records.
+    ttl: Duration,
+    /// The time from which no name server returns the node, or `None` while any still does.
+    removed_at: Option<Instant>,
+}
+
+/// The progress of the node's removal from DNS.
+#[derive(Debug, PartialEq, Eq)]
+enum DnsProgress {
+    /// The state is unknown for the given reason.
+    Unknown(String),
+    /// The node is still published. The text gives the DNS name and what blocks the removal.
+    Published(String),
+    /// The removal from the given DNS name has not reached all name servers yet.
+    Propagating(String),
+    /// Resolvers may cache the node's address for this much longer.
+    Cached(Duration),
+    Removed,
+    /// The fleet publishes no DNS records.
+    NothingPublished,
+}
+
+#[derive(Debug, PartialEq, Eq)]
+enum ConnectionCount {
+    /// The count is unknown for the given reason.
+    Unknown(String),
+    Open(u64),
+}
+
+impl Departure {
+    pub(super) fn new(node: &NodeId) -> Self {
+        Self {
+            node: node.to_string(),
+            history: BTreeMap::new(),
+            dns: DnsProgress::Unknown("no response from the leader yet".to_owned()),
+            floating_ips: Vec::new(),
+            connections: ConnectionCount::Unknown("no response from the node yet".to_owned()),
+        }
+    }
+
+    /// Updates the DNS progress from the leader's status at `now`.
+    pub(super) fn observe_dns(&mut self, list: &v1::ListDnsResponse, now: Instant) {
+        if list.names.is_empty() {
+            self.dns = DnsProgress::NothingPublished;
+            return;
+        }
+        let mut progress = DnsProgress::Removed;
+        for name in list.names.iter().filter(|name| has_addresses(name)) {
+            let name_progress = self.observe_name(name, now);
+            progress = progress.slowest(name_progress);
+        }
+        let is_in_service = list.nodes.iter().any(|node| {
+            node.id == self.node && node.standing() == v1::dns_node::Standing::InService
+        });
+        self.dns = match is_in_service {
+            true => DnsProgress::Published("the leader still counts it as in service".to_owned()),
+            false => progress,
+        };
+    }
+
+    fn observe_name(&mut self, name: &v1::DnsName, now: Instant) -> DnsProgress {
+        let key = (name.zone.clone(), name.name.clone());
+        let history = self.history.entry(key).or_default();
+        let sets = name.published.iter().chain(&name.wanted);
+        let ttls = sets.filter(|set| is_address(set)).map(|set| set.ttl);
+        let ttl = Duration::from_secs(ttls.max().unwrap_or(0).into());
+        history.ttl = history.ttl.max(ttl);
+        if name.nodes.contains(&self.node) {
+            history.removed_at = None;
+            return DnsProgress::Published(with_reasons(&name.name, &name.held_back));
+        }
+        if name.published.is_empty() && name.changed_at.is_none() {
+            history.removed_at = None;
+            let message = format!("{} has not been read yet", name.name);
+            return DnsProgress::Unknown(with_reasons(&message, &name.held_back));
+        }
+        let since = match (history.removed_at, &name.changed_at, &name.in_sync_at) {
+            (Some(since), _, _) => since,
+            (None, Some(_), None) => return DnsProgress::Propagating(name.name.clone()),
+            (None, Some(_), Some(_)) => now,
+            (None, None, _) => now + ASSUMED_PROPAGATION_TIME,
+        };
+        history.removed_at = Some(since);
+        let remaining = (since + history.ttl).saturating_duration_since(now);
+        match remaining.is_zero() {
+            true => DnsProgress::Removed,
+            false => DnsProgress::Cached(remaining),
+        }
+    }
+
+    /// Records that the DNS status is unavailable.
+    pub(super) fn set_dns_unknown(&mut self, reason: String) {
+        self.dns = DnsProgress::Unknown(reason);
+    }
+
+    /// Updates the connection count from the node's own report.
+    pub(super) fn observe_node(&mut self, detail: &v1::NodeDetail) {
+        self.connections = match detail.connections() {
+            Some(connections) => ConnectionCount::Open(connections),
+            None => ConnectionCount::Unknown("its HAProxy is not responding".to_owned()),
+        };
+    }
+
+    /// Records that the connection count is unavailable.
+    pub(super) fn set_connections_unknown(&mut self, reason: String) {
+        self.connections = ConnectionCount::Unknown(reason);
+    }
+
+    /// Records which floating IPs the node holds.
+    pub(super) fn observe_floating_ips(&mut self, statuses: Vec<v1::AddressStatus>) {
+        let is_held = |address: &v1::AddressStatus| {
+            let mut holders = address.holders.iter();
+            holders.any(|holder| holder.node_id == self.node)
+        };
+        let held = statuses.into_iter().filter(is_held);
+        self.floating_ips = held.map(|address| address.address).collect();
+    }
+
+    /// Returns whether neither a DNS record nor a floating IP directs clients to the node.
+    fn is_out_of_dns(&self) -> bool {
+        matches!(self.dns, DnsProgress::Removed | DnsProgress::NothingPublished) && self.floating_ips.is_empty()
+    }
+
+    /// Returns whether the node can be stopped without affecting clients.
+    pub(super) fn may_stop(&self) -> bool {
+        self.is_out_of_dns() && self.floating_ips.is_empty() && self.connections == ConnectionCount::Open(0)
+    }
+
+    /// Returns the progress as an API message.
+    pub(super) fn message(&self) -> v1::Departure {
+        v1::Departure {
+            node_id: self.node.clone(),
+            out_of_dns: self.is_out_of_dns(),
+            may_stop: self.may_stop(),
+            remembered_for: match &self.dns {
+                DnsProgress::Cached(remaining) => Some(duration(round_up(*remaining))),
+                _ => None,
+            },
+            connections: match &self.connections {
+                ConnectionCount::Open(count) => Some(*count),
+                ConnectionCount::Unknown(_) => None,
+            },
+            words: self.summary(),
+        }
+    }
+
+    fn summary(&self) -> String {
+        let node = &self.node;
+        let dns = match &self.dns {
+            DnsProgress::Unknown(reason) => format!("the DNS status of {node} is unknown ({reason})"),
+            DnsProgress::Published(detail) => format!("{node} is in DNS: {detail}"),
+            DnsProgress::Propagating(name) => {
+                format!("{node} is out of DNS, and the change is propagating ({name})")
+            }
+            DnsProgress::Cached(remaining) => format!(
+                "{node} is out of DNS, and resolvers may cache it for up to {} s",
+                round_up(*remaining).as_secs()
+            ),
+            DnsProgress::Removed => format!("{node} is out of DNS"),
+            DnsProgress::NothingPublished => {
+                format!(
+                    "hafleet does not publish {node} in DNS: remove it from your own DNS or load balancer"
+                )
+            }
+        };
+        let connections = match &self.connections {
+            ConnectionCount::Unknown(reason) => format!("its connection count is unknown ({reason})"),
+            ConnectionCount::Open(0) => "no connections are left".to_owned(),
+            ConnectionCount::Open(1) => "1 connection is left".to_owned(),
+            ConnectionCount::Open(count) => format!("{count} connections are left"),
+        };
+        match self.floating_ips.as_slice() {
+            [] => format!("{dns}; {connections}"),
+            addresses => format!(
+                "{node} still holds {}; {dns}; {connections}",
+                addresses.join(", ")
+            ),
+        }
+    }
+}
+
+impl DnsProgress {
+    /// Returns the less advanced of two states.
+    fn slowest(self, other: Self) -> Self {
+        let (rank, other_rank) = (self.rank(), other.rank());
+        match (self, other) {
+            (Self::Cached(left), Self::Cached(other)) => Self::Cached(left.max(other)),
+            (this, _) if rank >= other_rank => this,
+            (_, other) => other,
+        }
+    }
+
+    fn rank(&self) -> u8 {
+        match self {
+            Self::NothingPublished => 0,
+            Self::Removed => 1,
+            Self::Cached(_) => 2,
+            Self::Propagating(_) => 3,
+            Self::Unknown(_) => 4,
+            Self::Published(_) => 5,
+        }
+    }
+}
+
+/// Returns whether `name` can contain node addresses. A name with only alias records cannot.
+fn has_addresses(name: &v1::DnsName) -> bool {
+    let mut sets = name.published.iter().chain(&name.wanted).peekable();
+    sets.peek().is_none() || sets.any(is_address)
+}
+
+fn is_address(set: &v1::DnsRecord) -> bool {
+    matches!(set.r#type.as_str(), "A" | "AAAA") && set.alias.is_empty()
+}
+
+/// Rounds up to a multiple of 10 s, so that a progress log does not get a new line every second.
+fn round_up(remaining: Duration) -> Duration {
+    let tens = remaining.as_secs_f64() / 10.0;
+    Duration::from_secs(10).mul_f64(tens.ceil())
+}
+
+fn with_reasons(message: &str, reasons: &[String]) -> String {
+    match reasons {
+        [] => message.to_owned(),
+        reasons => format!("{message} (held back: {})", reasons.join("; ")),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const TTL: Duration = Duration::from_secs(30);
+    const EPSILON: Duration = Duration::from_millis(1);
+
+    fn departure() -> Departure {
+        let mut departure = Departure::new(&"lb1".parse().unwrap());
+        departure.observe_node(&v1::NodeDetail {
+            current_connections: Some(0),
+            ..v1::NodeDetail::default()
+        });
+        departure
+    }
+
+    fn name(nodes: &[&str]) -> v1::DnsName {
+        v1::DnsName {
+            zone: "Z1".into(),
+            name: "www.example.com".into(),
+            published: vec![v1::DnsRecord {
+                r#type: "A".into(),
+                ttl: 30,
+                values: vec!["192.0.2.1".into()],
+                ..v1::DnsRecord::default()
+            }],
+            nodes: nodes.iter().map(ToString::to_string).collect(),
+            changed_at: Some(pbjson_types::Timestamp::default()),
+            in_sync_at: Some(pbjson_types::Timestamp::default()),
+            ..v1::DnsName::default()
+        }
+    }
+
+    fn list(names: Vec<v1::DnsName>) -> v1::ListDnsResponse {
+        v1::ListDnsResponse {
+            names,
+            ..v1::ListDnsResponse::default()
+        }
+    }
+
+    #[test]
+    fn may_stop_after_removal_propagates_and_ttl_expires() {
+        let (mut departure, start) = (departure(), Instant::now());
+        departure.observe_dns(&list(vec![name(&["lb1", "lb2"])]), start);
+        assert!(departure.summary().contains("is in DNS: www.example.com"));
+        let propagating = v1::DnsName {
+            in_sync_at: None,
+            ..name(&["lb2"])
+        };
+        departure.observe_dns(&list(vec![propagating]), start);
+        assert!(departure.summary().contains("is propagating"), "{departure:?}");
+        departure.observe_dns(&list(vec![name(&["lb2"])]), start);
+        assert!(departure.summary().contains("cache it for up to 30 s"));
+        // A later change to the name, such as the removal of another node, does not restart the TTL wait.
+        let changed = v1::DnsName {
+            in_sync_at: None,
+            ..name(&[])
+        };
+        departure.observe_dns(&list(vec![changed]), start + TTL - EPSILON);
+        assert!(!departure.may_stop(), "{departure:?}");
+        departure.observe_dns(&list(vec![name(&[])]), start + TTL);
+        assert!(departure.may_stop(), "{departure:?}");
+        // Publishing the node again does restart it.
+        departure.observe_dns(&list(vec![name(&["lb1"])]), start + TTL);
+        departure.observe_dns(&list(vec![name(&[])]), start + TTL);
+        assert!(!departure.may_stop(), "{departure:?}");
+    }
+
+    #[test]
+    fn waits_for_floating_ips_to_move() {
+        let (mut departure, now) = (departure(), Instant::now());
+        departure.observe_dns(&list(Vec::new()), now);
+        let held_by = |node: &str| {
+            let holder = v1::AddressHolder {
+                node_id: node.into(),
+                ..v1::AddressHolder::default()
+            };
+            vec![v1::AddressStatus {
+                address: "192.0.2.9".into(),
+                holders: vec![holder],
+            }]
+        };
+        departure.observe_floating_ips(held_by("lb1"));
+        assert!(!departure.may_stop(), "{departure:?}");
+        let summary = departure.summary();
+        assert!(summary.starts_with("lb1 still holds 192.0.2.9; "), "{summary}");
+        departure.observe_floating_ips(held_by("lb2"));
+        assert!(departure.may_stop(), "{departure:?}");
+    }
+
+    #[test]
+    fn change_by_previous_leader_waits_for_assumed_propagation() {
+        let (mut departure, start) = (departure(), Instant::now());
+        let unchanged = || {
+            list(vec![v1::DnsName {
+                changed_at: None,
+                in_sync_at: None,
+                ..name(&["lb2"])
+            }])
+        };
+        departure.observe_dns(&unchanged(), start);
+        departure.observe_dns(&unchanged(), start + ASSUMED_PROPAGATION_TIME + TTL - EPSILON);
+        assert!(!departure.may_stop(), "{departure:?}");
+        departure.observe_dns(&unchanged(), start + ASSUMED_PROPAGATION_TIME + TTL);
+        assert!(departure.may_stop(), "{departure:?}");
+    }
+
+    #[test]
+    fn waits_for_longest_ttl_and_ignores_aliases() {
+        let (mut departure, start) = (departure(), Instant::now());
+        let mut longer = name(&[]);
+        longer.name = "api.example.com".into();
+        longer.published[0].ttl = 40;
+        let mut alias = name(&[]);
+        alias.name = "example.com".into();
+        alias.published[0].alias = "www.example.com".into();
+        alias.in_sync_at = None;
+        let names = list(vec![name(&[]), longer, alias]);
+        departure.observe_dns(&names, start);
+        assert!(departure.summary().contains("40 s"), "{departure:?}");
+        departure.observe_dns(&names, start + Duration::from_secs(40));
+        assert!(departure.may_stop(), "{departure:?}");
+    }
+
+    #[test]
+    fn waits_while_zone_is_unread_or_node_is_in_service() {
+        let (mut departure, start) = (departure(), Instant::now());
+        let unread = v1::DnsName {
+            published: Vec::new(),
+            changed_at: None,
+            held_back: vec!["no credentials".into()],
+            ..name(&[])
+        };
+        departure.observe_dns(&list(vec![unread]), start);
+        assert!(
+            departure.summary().contains("no credentials"),
+            "{departure:?}"
+        );
+        let mut in_service = list(vec![name(&[])]);
+        in_service.nodes.push(v1::DnsNode {
+            id: "lb1".into(),
+            standing: v1::dns_node::Standing::InService.into(),
+            ..v1::DnsNode::default()
+        });
+        departure.observe_dns(&in_service, start + TTL);
+        departure.observe_dns(&in_service, start + TTL + TTL);
+        assert!(!departure.may_stop(), "{departure:?}");
+    }
+
+    #[test]
+    fn without_dns_waits_for_connections_of_all_processes() {
+        let mut departure = departure();
+        departure.observe_dns(&list(Vec::new()), Instant::now());
+        assert!(departure.may_stop(), "{departure:?}");
+        departure.observe_node(&v1::NodeDetail {
+            current_connections: Some(1),
+            old_processes: vec![v1::OldProcess {
+                connections: 2,
+                ..v1::OldProcess::default()
+            }],
+            ..v1::NodeDetail::default()
+        });
+        assert!(!departure.may_stop());
+        assert_eq!(
+            departure.summary(),
+            "hafleet does not publish lb1 in DNS: remove it from your own DNS or load balancer; 3 connections are left"
+        );
+        departure.observe_node(&v1::NodeDetail::default());
+        assert!(departure.summary().contains("is unknown"), "{departure:?}");
+    }
+}

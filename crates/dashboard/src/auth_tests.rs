@@ -1,0 +1,219 @@
+use std::sync::atomic::{AtomicBool, Ordering};
+
+use async_trait::async_trait;
+use axum::Router;
+use axum::body::Body;
+use hafleet_identity::Role;
+use http::Method;
+use tower::ServiceExt as _;
+
+use super::*;
+use crate::router;
+use crate::session::{Connector, Connection, DashboardUser};
+
+/// A connector that never reaches an agent, for a user whose certificate can be revoked.
+#[derive(Default)]
+struct OfflineConnector {
+    is_revoked: AtomicBool,
+}
+
+#[async_trait]
+impl Connector for OfflineConnector {
+    async fn connect(&self) -> Result<Connection, String> {
+        Err("there is no fleet".to_owned())
+    }
+
+    fn denial_reason(&self) -> Option<String> {
+        let is_revoked = self.is_revoked.load(Ordering::Relaxed);
+        is_revoked.then(|| "your certificate: revoked".to_owned())
+    }
+}
+
+/// A provider with a single login link.
+struct SingleLink(Mutex<Option<Digest>>, Arc<Session>);
+
+impl SessionProvider for SingleLink {
+    fn redeem_link(&self, secret: Digest, _: &HttpPeer) -> Option<Arc<Session>> {
+        self.0.lock().take_if(|expected| *expected == secret)?;
+        Some(Arc::clone(&self.1))
+    }
+
+    fn certificate_session(&self, _: &HttpPeer) -> Option<Arc<Session>> {
+        None
+    }
+
+    fn login_hint(&self) -> &'static str {
+        "request a link"
+    }
+
+    fn offline_message(&self) -> &'static str {
+        "the server is offline"
+    }
+}
+
+/// A simulated browser for the dashboard of the user ada.
+struct Browser {
+    router: Router,
+    connector: Arc<OfflineConnector>,
+    origin: &'static str,
+    /// The path of the login link.
+    link: String,
+}
+
+/// The parts of a response that the tests inspect.
+struct TestResponse {
+    status: u16,
+    text: String,
+    location: String,
+    cookie: String,
+}
+
+impl Browser {
+    fn new(origin: &'static str) -> Self {
+        let user = DashboardUser {
+            fleet: "shop".to_owned(),
+            name: "ada".to_owned(),
+            role: Role::Viewer,
+        };
+        let connector = Arc::new(OfflineConnector::default());
+        let session = Session::new(user, Arc::clone(&connector) as _, Arc::default());
+        let (secret, digest) = new_secret();
+        let provider = SingleLink(Mutex::new(Some(digest)), session);
+        let authenticator = Authenticator::new(Arc::new(provider), origin.starts_with("https"));
+        Self {
+            router: router(Arc::new(authenticator)),
+            connector,
+            origin,
+            link: login_path(&secret),
+        }
+    }
+
+    async fn send(&self, method: Method, path: &str, headers: &[(&'static str, &str)]) -> TestResponse {
+        let (_, host) = self.origin.split_once("//").unwrap();
+        let mut request = Request::builder().uri(path).method(method);
+        let request_headers = request.headers_mut().unwrap();
+        for (name, value) in [("host", host)].iter().chain(headers) {
+            request_headers.insert(*name, value.parse().unwrap());
+        }
+        let peer = HttpPeer {
+            uid: None,
+            remote: "127.0.0.1:40000".parse().unwrap(),
+            caller: None,
+        };
+        let request = request.extension(peer).body(Body::empty()).unwrap();
+        let response = self.router.clone().oneshot(request).await.unwrap();
+        let header = |name| {
+            let value = response.headers().get(name);
+            value.map_or_else(String::new, |value| value.to_str().unwrap().to_owned())
+        };
+        TestResponse {
+            status: response.status().as_u16(),
+            location: header(header::LOCATION),
+            cookie: header(header::SET_COOKIE),
+            text: text(response).await,
+        }
+    }
+
+    async fn get(&self, path: &str, cookie: &str) -> u16 {
+        let headers = [("cookie", cookie)];
+        self.send(Method::GET, path, &headers).await.status
+    }
+
+    async fn post(&self, path: &str, cookie: &str, origin: &str) -> TestResponse {
+        let headers = [("cookie", cookie), ("origin", origin)];
+        self.send(Method::POST, path, &headers).await
+    }
+
+    /// Opens the login link, and returns the session's path prefix and cookie.
+    async fn sign_in(&self) -> (String, String) {
+        let response = self.send(Method::GET, &self.link, &[]).await;
+        assert_eq!(response.status, 303, "{}", response.text);
+        let prefix = response.location.strip_suffix("fleet").unwrap().to_owned();
+        assert!(
+            response
+                .cookie
+                .contains(&format!("; Path={prefix}; HttpOnly"))
+        );
+        let (cookie, _) = response.cookie.split_once(';').unwrap();
+        (prefix, cookie.to_owned())
+    }
+}
+
+async fn text(response: Response) -> String {
+    let body = axum::body::to_bytes(response.into_body(), 1_000_000).await;
+    String::from_utf8(body.unwrap().to_vec()).unwrap()
+}
+
+#[tokio::test]
+async fn requests_need_session_and_same_origin() {
+    let browser = Browser::new("http://127.0.0.1:80");
+    assert_eq!(browser.get("/fleet", "").await, 403);
+    assert_eq!(browser.get("/enter/0123", "").await, 403);
+    let (prefix, cookie) = browser.sign_in().await;
+    assert_eq!(browser.get(&browser.link, &cookie).await, 403);
+
+    let fleet = format!("{prefix}fleet?done=1");
+    assert_eq!(browser.get(&fleet, &format!("a=b; {cookie}")).await, 200);
+    let rebound = [("cookie", &*cookie), ("host", "evil.example:80")];
+    assert_eq!(browser.send(Method::GET, &fleet, &rebound).await.status, 403);
+    // The path secret and the cookie are both required.
+    for (path, cookie) in [
+        ("/fleet", &*cookie),
+        ("/in/0123/fleet", &cookie),
+        (&fleet, ""),
+        (&fleet, "hafleet=0123"),
+    ] {
+        assert_eq!(browser.get(path, cookie).await, 403, "{path} {cookie}");
+    }
+    let change = format!("{prefix}do/nothing");
+    let change = |origin| browser.post(&change, &cookie, origin);
+    assert_eq!(change(browser.origin).await.status, 404);
+    for origin in ["http://127.0.0.1:81", "http://evil.example", "null"] {
+        assert_eq!(change(origin).await.status, 403);
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn session_ends_on_sign_out_or_expiry() {
+    let browser = Browser::new("https://lb1.example:7443");
+    let (prefix, cookie) = browser.sign_in().await;
+    assert!(cookie.starts_with("__Secure-hafleet="));
+    let fleet = format!("{prefix}fleet");
+    assert_eq!(browser.get(&fleet, &cookie).await, 200);
+    let sign_out = format!("{prefix}sign-out");
+    let sign_out = browser.post(&sign_out, &cookie, browser.origin).await;
+    assert!(sign_out.text.contains("You are signed out"), "{}", sign_out.text);
+    assert_eq!(browser.get(&fleet, &cookie).await, 403);
+
+    let browser = Browser::new("https://lb1.example:7443");
+    let (prefix, cookie) = browser.sign_in().await;
+    tokio::time::advance(SESSION_TTL).await;
+    let fleet = format!("{prefix}fleet");
+    let expired = browser
+        .send(Method::GET, &fleet, &[("cookie", &*cookie)])
+        .await;
+    assert_eq!(expired.status, 403);
+    let expected = "Please sign in again";
+    assert!(expired.text.contains(expected), "{}", expired.text);
+}
+
+#[tokio::test(start_paused = true)]
+async fn revocation_ends_streams_sessions_and_links() {
+    let browser = Browser::new("https://lb1.example:7443");
+    let (prefix, cookie) = browser.sign_in().await;
+    let live = format!("{prefix}live/fleet");
+    let headers = [("cookie", &*cookie)];
+    let stream = browser.send(Method::GET, &live, &headers);
+    let revoke = async {
+        tokio::time::sleep(Duration::from_secs(5)).await;
+        browser.connector.is_revoked.store(true, Ordering::Relaxed);
+    };
+    let (stream, ()) = tokio::join!(stream, revoke);
+    assert!(stream.text.contains("there is no fleet"), "{}", stream.text);
+    assert_eq!(browser.get(&format!("{prefix}fleet"), &cookie).await, 403);
+
+    let revoked_browser = Browser::new("https://lb1.example:7443");
+    revoked_browser.connector.is_revoked.store(true, Ordering::Relaxed);
+    let response = revoked_browser.send(Method::GET, &revoked_browser.link, &[]).await;
+    assert!(response.text.contains("revoked") && response.cookie.is_empty());
+}

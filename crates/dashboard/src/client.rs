@@ -1,0 +1,225 @@
+//! The gRPC client of a session. It uses one connection to any agent, and reconnects after a failure.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::time::Duration;
+
+use futures_util::future::join_all;
+use hafleet_api::query::{self, QueryOptions};
+use hafleet_api::v1::{self, admin_client::AdminClient, node_status::Liveness};
+use hafleet_api::{failure, v1::query_client::QueryClient};
+use hafleet_model::Revision;
+use hafleet_model::spec::Diagnostic;
+use hafleet_query::{Evaluation, Expression, Overview, Problem};
+use tokio::sync::Mutex;
+use tokio::time::{Instant, timeout};
+use tonic::{Code, Response, Status};
+
+use crate::session::{Connector, Connection};
+
+const CALL_TIMEOUT: Duration = Duration::from_secs(20);
+/// How long a node may take to report its metrics before it is shown as unreachable.
+const NODE_TIMEOUT: Duration = Duration::from_secs(3);
+/// How long a snapshot is cached, regardless of the number of open pages.
+const SNAPSHOT_TTL: Duration = Duration::from_secs(3);
+/// Additional cache time per server and node, because large fleets are expensive to query. With 50 nodes of 200
+/// servers, the total is about 10 s.
+const SNAPSHOT_TTL_PER_SERVER: Duration = Duration::from_micros(750);
+
+/// How long chart data is cached.
+const ACTIVITY_TTL: Duration = Duration::from_secs(5);
+
+/// A failed call or a rejected form.
+#[derive(Debug, Clone, Default)]
+pub(crate) struct RequestError {
+    pub(crate) message: String,
+    /// The validation errors, if a spec was rejected.
+    pub(crate) diagnostics: Vec<Diagnostic>,
+    /// The current spec revision, if the request expected a different one.
+    pub(crate) current_revision: Option<Revision>,
+}
+
+impl From<String> for RequestError {
+    fn from(message: String) -> Self {
+        Self {
+            message,
+            ..Self::default()
+        }
+    }
+}
+
+impl From<Status> for RequestError {
+    fn from(status: Status) -> Self {
+        Self {
+            message: status.message().to_owned(),
+            diagnostics: failure::diagnostics(&status),
+            current_revision: failure::newest_revision(&status),
+        }
+    }
+}
+
+/// The fleet's status and statistics at one point in time.
+#[derive(Debug, Clone)]
+pub(crate) struct Snapshot {
+    pub(crate) status: v1::FleetStatus,
+    pub(crate) overview: Overview,
+    fetched_at: Instant,
+}
+
+impl Snapshot {
+    fn is_fresh(&self) -> bool {
+        let servers = self.overview.nodes.iter().map(|node| node.servers.len());
+        let servers = u32::try_from(servers.sum::<usize>()).unwrap_or(u32::MAX);
+        self.fetched_at.elapsed() < SNAPSHOT_TTL + SNAPSHOT_TTL_PER_SERVER.saturating_mul(servers)
+    }
+}
+
+/// The latest snapshot and chart data of a fleet. Every role may read them, so sessions can share one cache.
+#[derive(Debug, Default)]
+pub struct Cache {
+    snapshot: Mutex<Option<Arc<Snapshot>>>,
+    activity: Mutex<(Option<Instant>, Arc<Activities>)>,
+}
+
+/// A client that calls the fleet on behalf of one user.
+pub(crate) struct FleetClient {
+    connector: Arc<dyn Connector>,
+    connection: Mutex<Option<Connection>>,
+    cache: Arc<Cache>,
+}
+
+/// Each node's traffic samples of the last ten minutes, keyed by node ID.
+pub(crate) type Activities = BTreeMap<String, Vec<v1::Activity>>;
+
+impl FleetClient {
+    pub(crate) fn new(connector: Arc<dyn Connector>, cache: Arc<Cache>) -> Self {
+        Self {
+            connector,
+            connection: Mutex::default(),
+            cache,
+        }
+    }
+
+    /// Returns the reason that the user has lost access, if any.
+    pub(crate) fn denial_reason(&self) -> Option<String> {
+        self.connector.denial_reason()
+    }
+
+    /// Returns the cached snapshot, or fetches a new one if it has expired.
+    pub(crate) async fn snapshot(&self) -> Result<Arc<Snapshot>, RequestError> {
+        if let Some(reason) = self.denial_reason() {
+            return Err(reason.into());
+        }
+        // The lock is held during the fetch, so that concurrent callers share its result.
+        let mut cached = self.cache.snapshot.lock().await;
+        if let Some(snapshot) = cached.as_ref().filter(|snapshot| snapshot.is_fresh()) {
+            return Ok(Arc::clone(snapshot));
+        }
+        let status =
+            self.call(|mut admin| async move { admin.get_status(v1::GetStatusRequest {}).await });
+        let (status, overview) = tokio::join!(status, self.overview());
+        let overview = overview.unwrap_or_default();
+        let fetched_at = Instant::now();
+        let mut status = status?;
+        if self.connector.is_cache_shared() {
+            let problems = &mut status.problems;
+            problems.retain(|problem| problem.id != Problem::CALLER_CERTIFICATE_ID);
+        }
+        let snapshot = Arc::new(Snapshot {
+            status,
+            overview,
+            fetched_at,
+        });
+        *cached = Some(Arc::clone(&snapshot));
+        Ok(snapshot)
+    }
+
+    /// Discards the cached snapshot, so that the next page shows the effect of a change.
+    pub(crate) async fn invalidate_snapshot(&self) {
+        self.cache.snapshot.lock().await.take();
+    }
+
+    /// Returns the recent traffic of the live nodes in `snapshot`, omitting nodes that do not respond.
+    pub(crate) async fn activity(&self, snapshot: &Snapshot) -> Arc<Activities> {
+        let mut cached = self.cache.activity.lock().await;
+        if cached.0.is_some_and(|at| at.elapsed() < ACTIVITY_TTL) {
+            return Arc::clone(&cached.1);
+        }
+        let nodes = snapshot.status.nodes.iter();
+        let live = nodes.filter(|node| node.liveness() == Liveness::Live);
+        let requests = live.map(|node| async move {
+            let node_id = node.id.clone();
+            let get = |mut admin: AdminClient<Connection>| async move {
+                admin.get_node(v1::GetNodeRequest { node_id }).await
+            };
+            let detail = self.call(get).await.ok()?;
+            Some((node.id.clone(), detail.activity))
+        });
+        let activities = join_all(requests).await.into_iter().flatten().collect();
+        *cached = (Some(Instant::now()), Arc::new(activities));
+        Arc::clone(&cached.1)
+    }
+
+    async fn overview(&self) -> Result<Overview, RequestError> {
+        let expression = Overview::query().map_err(|error| RequestError::from(error.to_string()))?;
+        Overview::from_evaluation(self.evaluate(&expression).await?).map_err(RequestError::from)
+    }
+
+    /// Evaluates `expression` across all load balancers.
+    pub(crate) async fn evaluate(&self, expression: &Expression) -> Result<Evaluation, RequestError> {
+        let options = QueryOptions {
+            // Unreachable nodes are displayed as such, and do not fail the query.
+            allow_missing: u32::MAX,
+            node_timeout: NODE_TIMEOUT,
+            ..QueryOptions::default()
+        };
+        let request = v1::EvaluateRequest {
+            expression: expression.source().to_owned(),
+            terms: Some(options.into()),
+        };
+        let mut client: QueryClient<Connection> = query::client(self.connection().await?);
+        let response = timeout(CALL_TIMEOUT, client.evaluate(request)).await;
+        let response = response.map_err(|_| RequestError::from(timeout_message()))??;
+        let evaluation = Evaluation::try_from(response.into_inner());
+        evaluation.map_err(|error| RequestError::from(error.to_string()))
+    }
+
+    /// Makes an admin call with a timeout.
+    pub(crate) async fn call<T, F>(
+        &self,
+        call: impl FnOnce(AdminClient<Connection>) -> F,
+    ) -> Result<T, RequestError>
+    where
+        F: Future<Output = Result<Response<T>, Status>>,
+    {
+        let admin = hafleet_api::client(self.connection().await?);
+        let result = timeout(CALL_TIMEOUT, call(admin)).await;
+        let is_disconnected = match &result {
+            Ok(Err(status)) => status.code() == Code::Unavailable,
+            Ok(Ok(_)) => false,
+            Err(_) => true,
+        };
+        if is_disconnected {
+            // Make the next call connect to a reachable agent.
+            self.connection.lock().await.take();
+        }
+        let result = result.map_err(|_| RequestError::from(timeout_message()))?;
+        Ok(result?.into_inner())
+    }
+
+    async fn connection(&self) -> Result<Connection, RequestError> {
+        if let Some(reason) = self.denial_reason() {
+            return Err(reason.into());
+        }
+        let mut connection = self.connection.lock().await;
+        if let Some(connection) = connection.as_ref() {
+            return Ok(connection.clone());
+        }
+        let new_connection = self.connector.connect().await?;
+        Ok(connection.insert(new_connection).clone())
+    }
+}
+
+fn timeout_message() -> String {
+    format!("the agent did not respond within {} s", CALL_TIMEOUT.as_secs())
+}

@@ -1,0 +1,111 @@
+//! The panel on the Spec page that compares the spec with an earlier revision and offers a rollback.
+
+use hafleet_api::v1;
+use hafleet_identity::Role;
+use hafleet_model::spec::{self, Spec};
+use hafleet_query::losses;
+use maud::{Markup, html};
+
+use crate::Session;
+use crate::client::RequestError;
+use crate::page::{LiveParts, PageContext};
+use crate::formatting;
+
+/// Renders the diff between the query's `from` revision and `latest`, with a rollback form for admins.
+pub(super) async fn panel(
+    context: &PageContext<'_>,
+    parts: &mut LiveParts,
+    latest: &v1::RevisionInfo,
+) -> Result<Option<Markup>, RequestError> {
+    let from = context.query.text("from");
+    if from.is_empty() {
+        return Ok(None);
+    }
+    let earlier = fetch_spec(context.session, from).await?;
+    let info = earlier.revision.unwrap_or_default();
+    let request = v1::DiffSpecRequest {
+        from_revision: info.revision.clone(),
+        to_revision: latest.revision.clone(),
+    };
+    let diff =
+        |mut admin: v1::admin_client::AdminClient<_>| async move { admin.diff_spec(request).await };
+    let diff = context.session.fleet.call(diff).await?;
+    let form = match context.has_role(Role::Admin) && info.revision != latest.revision {
+        true => {
+            let lost = find_losses(context.session, latest, earlier.spec).await;
+            Some(rollback_form(&info, latest, &parts.live("losses", loss_warning(&lost))))
+        }
+        false => None,
+    };
+    Ok(Some(html! {
+        section.panel #compared aria-labelledby="compared-title" {
+            header { h2 #compared-title { "Changes since " (info.revision) } }
+            @if let Some(form) = form { (form) }
+            @if diff.diff.is_empty() { p.quiet { "The revisions are identical." } } @else { (super::spec::highlight_diff(&diff.diff)) }
+        }
+    }))
+}
+
+/// Renders the same confirmation as `hafleet rollback`. The rollback is rejected if `latest` has been superseded.
+fn rollback_form(info: &v1::RevisionInfo, latest: &v1::RevisionInfo, losses: &Markup) -> Markup {
+    html! {
+        form.back method="post" action="do/rollback" {
+            p {
+                b { "Roll back to " (info.revision) "?" } " It was written by " (info.author) " at " (formatting::time(info.written_at.as_ref()))
+                @if !info.comment.is_empty() { ": " (info.comment) }
+                ". The changes below will be reverted. All revisions stay in the history."
+            }
+            (losses)
+            input type="hidden" name="revision" value=(info.revision);
+            input type="hidden" name="expect" value=(latest.revision);
+            p.fields {
+                label.grow { "Comment " input name="comment" placeholder="Reason (visible to other users)"; }
+                button.do { "Roll back to " (info.revision) }
+            }
+        }
+    }
+}
+
+fn loss_warning(lost: &[String]) -> Markup {
+    html! {
+        p.notice.is-bad #losses hidden[lost.is_empty()] { "Clients will lose " (formatting::names(lost.iter().map(String::as_str))) "." }
+    }
+}
+
+async fn fetch_spec(session: &Session, revision: &str) -> Result<v1::GetSpecResponse, RequestError> {
+    let request = v1::GetSpecRequest {
+        revision: revision.to_owned(),
+    };
+    let get =
+        |mut admin: v1::admin_client::AdminClient<_>| async move { admin.get_spec(request).await };
+    session.fleet.call(get).await
+}
+
+/// Returns the ports, backends and DNS records that clients would lose if `after` replaced `latest`. Empty if either
+/// spec cannot be loaded.
+async fn find_losses(session: &Session, latest: &v1::RevisionInfo, after: String) -> Vec<String> {
+    let Ok(before) = fetch_spec(session, &latest.revision).await else {
+        return Vec::new();
+    };
+    let (Some(before), Some(after)) = tokio::join!(load_spec(before.spec), load_spec(after)) else {
+        return Vec::new();
+    };
+    let mut lost = spec::service_losses(&before, &after);
+    let removed_servers = spec::removed_servers(&before, &after);
+    if let Some(expression) = losses::serving_servers_query(&removed_servers)
+        && let Ok(evaluation) = session.fleet.evaluate(&expression).await
+        && let Ok(result) = evaluation.outcome
+    {
+        lost.extend(losses::last_servers(&removed_servers, result));
+    }
+    lost
+}
+
+async fn load_spec(text: String) -> Option<Spec> {
+    #[expect(
+        clippy::disallowed_methods,
+        reason = "specs have a size limit and load in less than a second"
+    )]
+    let task = tokio::task::spawn_blocking(move || spec::load(&text).ok());
+    Some(task.await.ok()??.spec)
+}

@@ -1,0 +1,78 @@
+//! Restrictions on the addresses of discovered servers.
+
+use std::borrow::Cow;
+use std::collections::BTreeSet;
+use std::net::SocketAddr;
+
+use hafleet_model::endpoints::Endpoint;
+use hafleet_model::{AgentPorts, Endpoints, AddressVerdict};
+
+use crate::response::SkippedItem;
+use crate::mapping::MappedServers;
+
+/// The address restrictions of one backend.
+pub(crate) struct AddressPolicy<'a> {
+    agents: &'a AgentPorts,
+    /// The loopback servers that the backend already has. They are kept, because they may predate the requirement for
+    /// `loopback: true`.
+    existing_loopback: BTreeSet<SocketAddr>,
+}
+
+impl<'a> AddressPolicy<'a> {
+    /// Creates the policy for a backend whose servers are `current`.
+    pub(crate) fn new(agents: &'a AgentPorts, current: &[Endpoint]) -> Self {
+        let socket_addrs = current.iter().map(Endpoint::socket_addr);
+        let on_loopback = socket_addrs.filter(|socket_addr| agents.check(*socket_addr) == AddressVerdict::Loopback);
+        Self {
+            agents,
+            existing_loopback: on_loopback.collect(),
+        }
+    }
+
+    /// Moves servers with forbidden addresses to `mapped.skipped`, and returns them. `allow_loopback` is the source's
+    /// `loopback` setting.
+    pub(crate) fn enforce(&self, mapped: &mut MappedServers, allow_loopback: bool) -> Vec<SkippedItem> {
+        let mut rejected = Vec::new();
+        mapped.endpoints.retain(|endpoint| {
+            let Some(reason) = self.rejection_reason(endpoint.socket_addr(), allow_loopback) else {
+                return true;
+            };
+            let name = endpoint.name.clone();
+            rejected.push(SkippedItem { name, reason });
+            false
+        });
+        mapped.skipped.extend(rejected.iter().cloned());
+        rejected
+    }
+
+    fn rejection_reason(&self, socket_addr: SocketAddr, allow_loopback: bool) -> Option<String> {
+        match self.agents.check(socket_addr) {
+            AddressVerdict::Forbidden(reason) => Some(reason),
+            AddressVerdict::Loopback if !allow_loopback && !self.existing_loopback.contains(&socket_addr) => {
+                Some(loopback_message(socket_addr))
+            }
+            AddressVerdict::Allowed | AddressVerdict::Loopback => None,
+        }
+    }
+}
+
+/// Returns the message for a loopback server whose source does not allow loopback addresses.
+pub(crate) fn loopback_message(socket_addr: SocketAddr) -> String {
+    format!(
+        "{socket_addr} is a loopback address: use another address, or set `loopback: true` in the source"
+    )
+}
+
+/// Returns `endpoints` without the servers at addresses that are always forbidden, which an earlier leader may have
+/// accepted.
+pub(crate) fn without_forbidden<'e>(endpoints: &'e Endpoints, agents: &AgentPorts) -> Cow<'e, Endpoints> {
+    let is_forbidden = |endpoint: &Endpoint| agents.check(endpoint.socket_addr()).is_forbidden();
+    if !endpoints.backends.values().flatten().any(is_forbidden) {
+        return Cow::Borrowed(endpoints);
+    }
+    let mut filtered = endpoints.clone();
+    for servers in filtered.backends.values_mut() {
+        servers.retain(|endpoint| !is_forbidden(endpoint));
+    }
+    Cow::Owned(filtered)
+}

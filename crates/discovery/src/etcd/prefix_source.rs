@@ -1,0 +1,376 @@
+//! The etcd source, which reads the keys under a prefix and then watches them.
+
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::Duration;
+
+use async_trait::async_trait;
+use etcd_client::{WatchOptions, WatchResponse, WatchStream};
+use hafleet_kit::backoff::{Backoff, with_jitter};
+use tokio::time::{Instant, sleep, sleep_until};
+
+use super::cluster::{Cluster, Member};
+use super::keys::Keys;
+use super::{read, version2};
+use crate::response::{SourceResponse, SourceError};
+use crate::source::{ResponseSender, Source, SourceSettings};
+
+/// The minimum time between two parses of the keys. The first change is sent immediately, and changes that follow
+/// within this time are batched.
+const BATCH_INTERVAL: Duration = Duration::from_millis(50);
+
+/// A function that converts the keys under a prefix to a response.
+pub(super) type KeyParser = Box<dyn Fn(&str, &Keys) -> SourceResponse + Send + Sync>;
+
+/// A source that watches the keys under one prefix.
+pub(super) struct PrefixSource {
+    cluster: Arc<Cluster>,
+    prefix: String,
+    settings: SourceSettings,
+    parser: KeyParser,
+    /// Whether v3 keys have ever been seen. If so, leftover v2 keys are ignored.
+    has_seen_v3_keys: AtomicBool,
+    /// Whether v2 keys have ever been seen. If so, a disabled v2 API is an error instead of an empty response.
+    has_seen_v2_keys: AtomicBool,
+}
+
+/// An event that wakes the watch loop.
+enum Event {
+    /// The watch stream returned a message, closed or failed.
+    WatchMessage(Result<Option<WatchResponse>, etcd_client::Error>),
+    /// The batched changes are due to be sent.
+    BatchDue,
+    /// The periodic check of an idle watch returned the key count and the revision.
+    KeyCount(Result<(usize, i64), SourceError>),
+}
+
+/// The sender, with the state that is needed to deduplicate and rate-limit responses.
+struct Publisher<'a> {
+    sender: &'a ResponseSender,
+    last_response: Option<SourceResponse>,
+    sent_at: Instant,
+    /// When the keys were last parsed, whether or not a response was sent.
+    parsed_at: Instant,
+    /// How long that parse took.
+    parse_duration: Duration,
+}
+
+impl PrefixSource {
+    pub(super) fn new(
+        cluster: Arc<Cluster>,
+        prefix: String,
+        settings: SourceSettings,
+        parser: KeyParser,
+    ) -> Self {
+        Self {
+            cluster,
+            prefix,
+            settings,
+            parser,
+            has_seen_v3_keys: AtomicBool::new(false),
+            has_seen_v2_keys: AtomicBool::new(false),
+        }
+    }
+
+    /// Connects to a member and watches the prefix until the member fails.
+    async fn run_session(&self, sender: &ResponseSender, retry: &mut Retry) -> Result<(), SourceError> {
+        let member = self.cluster.member(self.settings.timeout).await?;
+        let mut publisher = Publisher::new(sender);
+        loop {
+            match self.read_and_watch(&member, &mut publisher, retry).await {
+                Ok(()) => {
+                    tracing::debug!(
+                        prefix = self.prefix,
+                        "etcd watch is stale; rereading all keys"
+                    );
+                }
+                Err(error) => {
+                    self.cluster.fail_over(&member).await;
+                    return Err(error);
+                }
+            }
+        }
+    }
+
+    /// Reads all keys and watches them. Returns `Ok` if they must be reread, because their history was compacted or the
+    /// watch missed a change.
+    async fn read_and_watch(
+        &self,
+        member: &Member,
+        publisher: &mut Publisher<'_>,
+        retry: &mut Retry,
+    ) -> Result<(), SourceError> {
+        let prefix = self.prefix.as_str();
+        let mut keys = member.with_timeout(read::read_all(member, prefix)).await?;
+        if keys.len() > 0 {
+            self.has_seen_v3_keys.store(true, Ordering::Relaxed);
+        }
+        if let Some(v2_keys) = self.read_v2_keys(member).await? {
+            return self
+                .watch_v2_keys(member, publisher, retry, keys.revision(), v2_keys)
+                .await;
+        }
+        self.publish(publisher, &keys, true);
+        let mut watch = member.with_timeout(self.watch(member, keys.revision())).await?;
+        let mut is_changed = false;
+        let mut count = Box::pin(self.count_after_interval(member, publisher.sent_at));
+        loop {
+            let event = tokio::select! {
+                message = watch.message() => Event::WatchMessage(message),
+                () = sleep_until(publisher.next_parse_at()), if is_changed => Event::BatchDue,
+                counted = &mut count => Event::KeyCount(counted),
+            };
+            match event {
+                Event::WatchMessage(message) => {
+                    let response = message.map_err(|error| member.error(&error))?;
+                    let response = response.ok_or_else(|| watch_closed_error(member))?;
+                    if response.canceled() {
+                        return handle_cancellation(member, &response);
+                    }
+                    if apply_events(&mut keys, prefix, &response) {
+                        is_changed = true;
+                        read::check_key_limit(member, prefix, keys.len())?;
+                        retry.reset();
+                    }
+                    continue;
+                }
+                Event::BatchDue => {
+                    is_changed = false;
+                    if !self.publish(publisher, &keys, false) {
+                        continue;
+                    }
+                }
+                Event::KeyCount(counted) => {
+                    let (key_count, revision) = counted?;
+                    if key_count != keys.len() || revision < keys.revision() {
+                        return Ok(());
+                    }
+                    retry.reset();
+                    is_changed = false;
+                    self.publish(publisher, &keys, true);
+                }
+            }
+            count = Box::pin(self.count_after_interval(member, publisher.sent_at));
+        }
+    }
+
+    /// Reads the v2 keys. Returns `None` if v3 keys have been seen or the member has no v2 API.
+    async fn read_v2_keys(&self, member: &Member) -> Result<Option<Keys>, SourceError> {
+        if self.has_seen_v3_keys.load(Ordering::Relaxed) {
+            return Ok(None);
+        }
+        let keys = member.with_timeout(member.v2_client.read(&self.prefix)).await?;
+        match &keys {
+            Some(keys) if keys.len() > 0 => self.has_seen_v2_keys.store(true, Ordering::Relaxed),
+            None if self.has_seen_v2_keys.load(Ordering::Relaxed) => {
+                return Err(SourceError::Denied {
+                    what: format!("etcd at {}", member.url),
+                    reason: "the v2 API, which provided these servers, is now disabled: start etcd with \
+                         --enable-v2, or write the keys with the v3 API".to_owned(),
+                });
+            }
+            _ => {}
+        }
+        Ok(keys)
+    }
+
+    /// Watches the v2 keys until a v3 key appears. All keys are reread after each change.
+    async fn watch_v2_keys(
+        &self,
+        member: &Member,
+        publisher: &mut Publisher<'_>,
+        retry: &mut Retry,
+        revision: i64,
+        mut keys: Keys,
+    ) -> Result<(), SourceError> {
+        let prefix = self.prefix.as_str();
+        self.publish(publisher, &keys, true);
+        let mut v3_watch = member.with_timeout(self.watch(member, revision)).await?;
+        loop {
+            retry.reset();
+            let refresh_at = publisher.sent_at + version2::refresh_delay(self.settings.interval);
+            tokio::select! {
+                message = v3_watch.message() => {
+                    let response = message.map_err(|error| member.error(&error))?;
+                    let response = response.ok_or_else(|| watch_closed_error(member))?;
+                    if response.canceled() {
+                        return handle_cancellation(member, &response);
+                    }
+                    if !response.events().is_empty() {
+                        return Ok(());
+                    }
+                }
+                changed = member.v2_client.changed(prefix, keys.revision()) => changed?,
+                () = sleep_until(refresh_at) => {}
+            }
+            sleep_until(publisher.next_parse_at()).await;
+            let Some(new_keys) = self.read_v2_keys(member).await? else {
+                return Ok(());
+            };
+            read::check_key_limit(member, prefix, new_keys.len())?;
+            keys = new_keys;
+            self.publish(publisher, &keys, Instant::now() >= refresh_at);
+        }
+    }
+
+    async fn watch(&self, member: &Member, revision: i64) -> Result<WatchStream, SourceError> {
+        let options = WatchOptions::new()
+            .with_range(read::range_end(&self.prefix))
+            .with_start_revision(revision + 1);
+        let client = member.client.watch_client();
+        client
+            .max_decoding_message_size(read::MAX_MESSAGE_BYTES)
+            .watch(self.prefix.as_bytes(), Some(options))
+            .await
+            .map_err(|error| member.error(&error))
+    }
+
+    /// Counts the keys nearly one interval after `sent_at`. An idle watch may be broken, so a quorum read of the key
+    /// count checks that nothing was missed.
+    async fn count_after_interval(&self, member: &Member, sent_at: Instant) -> Result<(usize, i64), SourceError> {
+        let interval = self.settings.interval.mul_f64(rand::random_range(0.9..1.0));
+        sleep_until(sent_at + interval).await;
+        member.with_timeout(read::count(member, &self.prefix)).await
+    }
+
+    /// Parses `keys` and sends the response if it has changed or `is_due` is true. Returns whether it was sent.
+    fn publish(&self, publisher: &mut Publisher<'_>, keys: &Keys, is_due: bool) -> bool {
+        let start = Instant::now();
+        let response = (self.parser)(&self.prefix, keys);
+        publisher.parsed_at = Instant::now();
+        publisher.parse_duration = publisher.parsed_at - start;
+        if !is_due && publisher.last_response.as_ref() == Some(&response) {
+            return false;
+        }
+        publisher.sender.send(Ok(response.clone()));
+        publisher.last_response = Some(response);
+        publisher.sent_at = Instant::now();
+        true
+    }
+}
+
+#[async_trait]
+impl Source for PrefixSource {
+    /// Watches the prefix indefinitely, failing over from one member to the next.
+    async fn discover(&self, sender: &ResponseSender) {
+        let mut retry = Retry::new(self.cluster.size(), self.settings.interval);
+        loop {
+            let Err(error) = self.run_session(sender, &mut retry).await else {
+                continue;
+            };
+            tracing::debug!(prefix = self.prefix, %error, "etcd member failed");
+            if let Some(delay) = retry.record_failure(rand::random()) {
+                sender.send(Err(error));
+                sleep(delay).await;
+            }
+        }
+    }
+}
+
+impl<'a> Publisher<'a> {
+    fn new(sender: &'a ResponseSender) -> Self {
+        let now = Instant::now();
+        Self {
+            sender,
+            last_response: None,
+            sent_at: now,
+            parsed_at: now,
+            parse_duration: Duration::ZERO,
+        }
+    }
+
+    /// Returns the earliest time of the next parse. Parsing may use at most a tenth of the elapsed time.
+    fn next_parse_at(&self) -> Instant {
+        self.parsed_at + BATCH_INTERVAL.max(self.parse_duration * 9)
+    }
+}
+
+/// Applies the events of a watch response to `keys`, and returns whether any were under `prefix`.
+fn apply_events(keys: &mut Keys, prefix: &str, response: &WatchResponse) -> bool {
+    let mut is_changed = false;
+    let pairs = response.events().iter().filter_map(etcd_client::Event::kv);
+    for pair in pairs.filter(|pair| pair.key().starts_with(prefix.as_bytes())) {
+        // An existing key has a version of at least 1 (etcd, `mvccpb.KeyValue`). The client's accessor for the event
+        // type is avoided, because it panics on unknown types.
+        let value = (pair.version() > 0).then(|| pair.value());
+        keys.apply(pair.key(), value, pair.mod_revision());
+        is_changed = true;
+    }
+    is_changed
+}
+
+/// Handles a watch that the member canceled. Compaction only requires a reread; any other reason is an error.
+fn handle_cancellation(member: &Member, response: &WatchResponse) -> Result<(), SourceError> {
+    if response.compact_revision() > 0 {
+        return Ok(());
+    }
+    Err(SourceError::Denied {
+        what: format!("etcd at {}", member.url),
+        reason: format!("watch canceled: {}", response.cancel_reason()),
+    })
+}
+
+fn watch_closed_error(member: &Member) -> SourceError {
+    SourceError::Unreachable {
+        what: format!("etcd at {}", member.url),
+        reason: "the member closed the watch".to_owned(),
+    }
+}
+
+/// The backoff after the first round in which every member failed.
+const INITIAL_BACKOFF: Duration = Duration::from_millis(250);
+
+/// The retry state. A round tries each member once, without delay and without reporting errors.
+#[derive(Debug, Clone)]
+struct Retry {
+    members: u32,
+    /// The number of members that have failed in this round.
+    failures: u32,
+    backoff: Backoff,
+}
+
+impl Retry {
+    fn new(members: usize, max_backoff: Duration) -> Self {
+        Self {
+            members: u32::try_from(members).unwrap_or(u32::MAX).max(1),
+            failures: 0,
+            backoff: Backoff::new(INITIAL_BACKOFF, max_backoff),
+        }
+    }
+
+    /// Resets the state after a connection has proved to work.
+    fn reset(&mut self) {
+        self.failures = 0;
+        self.backoff.reset();
+    }
+
+    /// Records a failure. At the end of a round, returns the backoff, and the caller reports the error. `jitter` is
+    /// between 0 and 1.
+    fn record_failure(&mut self, jitter: f64) -> Option<Duration> {
+        self.failures += 1;
+        if self.failures < self.members {
+            return None;
+        }
+        self.failures = 0;
+        Some(with_jitter(self.backoff.next_delay(), jitter))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn every_member_is_tried_before_each_growing_backoff() {
+        let mut retry = Retry::new(3, Duration::from_secs(1));
+        let mut delays = Vec::new();
+        for _ in 0..4 {
+            assert_eq!((retry.record_failure(1.0), retry.record_failure(1.0)), (None, None));
+            delays.extend(retry.record_failure(1.0).map(|delay| delay.as_millis()));
+        }
+        assert_eq!(delays, [250, 500, 1000, 1000]);
+        retry.reset();
+        assert_eq!((retry.record_failure(0.0), retry.record_failure(0.0)), (None, None));
+        assert_eq!(retry.record_failure(0.0), Some(Duration::from_millis(125)));
+    }
+}

@@ -1,0 +1,466 @@
+//! Computes the fleet's endpoints from the responses of all sources. This module does no I/O and reads no clock.
+//!
+//! The rules apply in this order:
+//!
+//! 1. A failed source is treated as if it had repeated its last response.
+//! 2. A backend keeps its servers until each of its sources has responded once, even if they came from other sources.
+//! 3. New servers are accepted immediately, unless their [address is forbidden](crate::address_policy).
+//! 4. Removals must pass the [guard](crate::guard).
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use hafleet_model::endpoints::{Endpoint, STATIC_SOURCE, Service, skipped_services};
+use hafleet_model::secrets::{CertificateName, Confidential};
+use hafleet_model::spec::Backend;
+use hafleet_model::{AgentPorts, Endpoints, AddressVerdict, Spec};
+use tokio::time::Instant;
+
+use crate::response::SkippedItem;
+use crate::address_policy::{AddressPolicy, without_forbidden, loopback_message};
+use crate::guard::{RemovalGuard, DeferredRemoval, GuardLimits};
+use crate::mapping::{self, MappedServers, merge};
+use crate::query::Query;
+use crate::states::{SourceState, SourceStates};
+use crate::bindings::{self, SourceBinding};
+
+/// The pseudo-backend that represents all etcd services, so that their removals are guarded like those of servers.
+pub const SERVICES: &str = "services";
+
+/// The result of an evaluation: the new endpoints, and everything that was deferred or skipped.
+#[derive(Debug, Clone, Default)]
+pub struct Evaluation {
+    /// The endpoints to write.
+    pub endpoints: Endpoints,
+    /// The certificates that etcd services include.
+    pub certificates: BTreeMap<CertificateName, Confidential>,
+    /// The state of every backend that has sources, and of [`SERVICES`].
+    pub backends: BTreeMap<String, BackendState>,
+    /// Unusable items, by source name.
+    pub skipped: BTreeMap<String, BTreeSet<SkippedItem>>,
+    /// The skipped servers that were rejected because of their address.
+    pub rejected: BTreeSet<SkippedItem>,
+    /// Existing loopback servers that are kept although their source does not allow loopback addresses.
+    pub on_loopback: BTreeSet<SkippedItem>,
+}
+
+/// Whether a backend's servers match its sources.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub enum BackendState {
+    /// The backend has exactly the servers that its sources report.
+    InSync,
+    /// The backend is unchanged, because the named sources have not responded yet.
+    Waiting(Vec<String>),
+    /// The backend keeps servers that its sources no longer report.
+    Deferred(DeferredRemoval<String>),
+}
+
+/// The state that persists between evaluations, which is mainly the removal guard of each backend.
+#[derive(Debug)]
+pub(crate) struct Evaluator {
+    fleet: String,
+    guards: BTreeMap<String, BackendGuard>,
+    /// The addresses at which the fleet's agents listen.
+    pub(crate) agents: AgentPorts,
+}
+
+/// The removal guard of one backend, or of all services.
+#[derive(Debug)]
+struct BackendGuard {
+    removals: RemovalGuard<String>,
+    /// The update count of each source at the last counted poll.
+    update_counts: BTreeMap<Query, u64>,
+}
+
+/// The combined result of a backend's sources.
+enum DesiredServers {
+    Ready(Vec<Endpoint>),
+    /// The names of the sources that have not responded yet.
+    Waiting(Vec<String>),
+}
+
+impl Evaluator {
+    pub(crate) fn new(fleet: impl Into<String>) -> Self {
+        Self {
+            fleet: fleet.into(),
+            guards: BTreeMap::new(),
+            agents: AgentPorts::default(),
+        }
+    }
+
+    /// Approves the deferred removals of `name`, a backend or [`SERVICES`], for the next evaluation.
+    pub(crate) fn approve(&mut self, name: &str) {
+        if let Some(guard) = self.guards.get_mut(name) {
+            guard.removals.approve();
+        }
+    }
+
+    /// Computes the endpoints that should replace `previous`, the fleet's current endpoints.
+    pub(crate) fn evaluate(
+        &mut self,
+        spec: &Spec,
+        states: &SourceStates,
+        previous: &Endpoints,
+        now: Instant,
+    ) -> Evaluation {
+        let mut evaluation = Evaluation::default();
+        let agents = self.agents.clone();
+        let previous = &*without_forbidden(previous, &agents);
+        self.evaluate_services(spec, states, previous, now, &mut evaluation);
+        let services = evaluation.endpoints.services.clone();
+        let mut by_backend: BTreeMap<String, Vec<SourceBinding>> = BTreeMap::new();
+        for binding in bindings::source_bindings(spec, &services, &self.fleet) {
+            by_backend
+                .entry(binding.backend.clone())
+                .or_default()
+                .push(binding);
+        }
+        for service in bindings::usable_services(spec, &services) {
+            by_backend.entry(service.name.clone()).or_default();
+        }
+        for (name, bindings) in &by_backend {
+            let service = services.iter().find(|service| service.name == *name);
+            let stored = previous.for_backend(name);
+            let current = current_servers(stored, bindings, service);
+            let policy = AddressPolicy::new(&agents, stored);
+            let upstream_servers = match (service, Query::for_services(spec)) {
+                (Some(service), Some(query)) => {
+                    let (label, allow_loopback) = (query.to_string(), services_allow_loopback(spec));
+                    evaluation.filter_allowed(&label, upstreams(service), &policy, allow_loopback)
+                }
+                _ => Vec::new(),
+            };
+            let desired = desired_servers(states, bindings, upstream_servers, &current, &policy, &mut evaluation);
+            let servers = match desired {
+                DesiredServers::Waiting(waiting) => {
+                    evaluation.set_state(name, BackendState::Waiting(waiting));
+                    stored.to_vec()
+                }
+                DesiredServers::Ready(mut discovered) => {
+                    mapping::keep_names(&mut discovered, stored);
+                    let discovered = merge(discovered);
+                    // Guard an empty result against all stored servers, even if it is the first response of a new
+                    // source.
+                    let current = match discovered.is_empty() && current.is_empty() {
+                        true => stored.to_vec(),
+                        false => current,
+                    };
+                    let names = |list: &[Endpoint]| list.iter().map(|endpoint| endpoint.name.clone()).collect();
+                    let queries: Vec<_> = bindings.iter().map(|binding| &binding.query).collect();
+                    let (old, new) = (names(&current), names(&discovered));
+                    let guard = self.guard(name, spec);
+                    let decision = guard.check(states, &queries, &old, &new, now);
+                    let kept = evaluation.record_decision(name, decision);
+                    merge(discovered.into_iter().chain(filter_by_name(current, &kept)))
+                }
+            };
+            evaluation.record_loopback(spec, bindings, &servers, &agents);
+            evaluation.endpoints.backends.insert(name.clone(), servers);
+        }
+        let spec_backends = spec.backends.iter();
+        for backend in spec_backends.filter(|backend| !by_backend.contains_key(&backend.name)) {
+            let copies = static_server_copies(previous, backend);
+            if !copies.is_empty() {
+                evaluation
+                    .endpoints
+                    .backends
+                    .insert(backend.name.clone(), copies);
+            }
+        }
+        self.guards
+            .retain(|name, _| name == SERVICES || by_backend.contains_key(name));
+        evaluation
+    }
+
+    /// Computes the etcd services and stores them in `evaluation`.
+    fn evaluate_services(
+        &mut self,
+        spec: &Spec,
+        states: &SourceStates,
+        previous: &Endpoints,
+        now: Instant,
+        evaluation: &mut Evaluation,
+    ) {
+        let Some(query) = Query::for_services(spec) else {
+            self.guards.remove(SERVICES);
+            return;
+        };
+        let Some(response) = states.by_query.get(&query).and_then(SourceState::response) else {
+            evaluation.set_state(SERVICES, BackendState::Waiting(vec![query.to_string()]));
+            evaluation.endpoints.services.clone_from(&previous.services);
+            return;
+        };
+        evaluation.certificates.clone_from(&response.certificates);
+        evaluation.record_skipped(&query.to_string(), response.skipped.iter().cloned());
+        let names = |list: &[Service]| list.iter().map(|service| service.name.clone()).collect();
+        let (old, new) = (names(&previous.services), names(&response.services));
+        let decision = self
+            .guard(SERVICES, spec)
+            .check(states, &[&query], &old, &new, now);
+        let kept = evaluation.record_decision(SERVICES, decision);
+        let mut services = response.services.clone();
+        let is_kept = |service: &&Service| kept.contains(&service.name);
+        services.extend(previous.services.iter().filter(is_kept).cloned());
+        services.sort();
+        let unplaced = skipped_services(spec, &services).into_iter().map(|item| SkippedItem {
+            name: item.service,
+            reason: item.reason,
+        });
+        evaluation.record_skipped(&query.to_string(), unplaced);
+        evaluation.endpoints.services = services;
+    }
+
+    fn guard(&mut self, name: &str, spec: &Spec) -> &mut BackendGuard {
+        let limits = GuardLimits {
+            max_shrink: spec.discovery.max_shrink,
+            required_polls: spec.discovery.shrink_confirm,
+            interval: spec.discovery.poll_interval.duration(),
+        };
+        let guard = self
+            .guards
+            .entry(name.to_owned())
+            .or_insert_with(|| BackendGuard {
+                removals: RemovalGuard::new(limits),
+                update_counts: BTreeMap::new(),
+            });
+        guard.removals.set_limits(limits);
+        guard
+    }
+}
+
+impl BackendGuard {
+    /// Runs the guard. The call counts as a poll only if every source has responded since the last poll.
+    fn check(
+        &mut self,
+        states: &SourceStates,
+        queries: &[&Query],
+        old: &BTreeSet<String>,
+        new: &BTreeSet<String>,
+        now: Instant,
+    ) -> crate::guard::GuardDecision<String> {
+        let mut is_poll = true;
+        for query in queries {
+            let (count, has_failed) = source_progress(states, query);
+            if has_failed {
+                self.removals.reset_polls();
+                is_poll = false;
+            }
+            is_poll &= self
+                .update_counts
+                .get(*query)
+                .is_none_or(|counted| count > *counted);
+        }
+        if is_poll {
+            let counts = queries
+                .iter()
+                .map(|query| ((*query).clone(), source_progress(states, query).0));
+            self.update_counts = counts.collect();
+        }
+        self.removals.check(old, new, is_poll, now)
+    }
+}
+
+/// Returns a source's update count and whether its latest update was an error. Docker results are summed over all
+/// nodes.
+fn source_progress(states: &SourceStates, query: &Query) -> (u64, bool) {
+    let progress = |state: &SourceState| (state.count, state.error.is_some());
+    if *query == Query::Docker {
+        let per_node = states.containers.values().map(progress);
+        return per_node.fold((0, false), |sum, state| (sum.0 + state.0, sum.1 || state.1));
+    }
+    states.by_query.get(query).map(progress).unwrap_or_default()
+}
+
+impl Evaluation {
+    fn set_state(&mut self, name: &str, state: BackendState) {
+        self.backends.insert(name.to_owned(), state);
+    }
+
+    /// Records the guard's decision for `name`, and returns the names whose removal is deferred.
+    fn record_decision(&mut self, name: &str, decision: crate::guard::GuardDecision<String>) -> BTreeSet<String> {
+        let state = decision
+            .deferred
+            .map_or(BackendState::InSync, BackendState::Deferred);
+        self.set_state(name, state);
+        decision.kept
+    }
+
+    /// Returns the servers in `mapped` that `policy` allows, and records the others as skipped by the source `label`.
+    fn filter_allowed(
+        &mut self,
+        label: &str,
+        mut mapped: MappedServers,
+        policy: &AddressPolicy<'_>,
+        allow_loopback: bool,
+    ) -> Vec<Endpoint> {
+        self.rejected.extend(policy.enforce(&mut mapped, allow_loopback));
+        self.record_skipped(label, mapped.skipped);
+        mapped.endpoints
+    }
+
+    /// Records the loopback `servers` whose source does not set `loopback: true`. They predate that requirement.
+    fn record_loopback(
+        &mut self,
+        spec: &Spec,
+        bindings: &[SourceBinding],
+        servers: &[Endpoint],
+        agents: &AgentPorts,
+    ) {
+        let is_allowed = |endpoint: &Endpoint| match endpoint.source.as_str() {
+            STATIC_SOURCE => true,
+            SERVICES => services_allow_loopback(spec),
+            _ => {
+                let mut bindings = bindings.iter().filter(|binding| binding.source.allows_loopback());
+                bindings.any(|binding| is_from(endpoint, &binding.query))
+            }
+        };
+        let unapproved = servers.iter().filter(|endpoint| {
+            agents.check(endpoint.socket_addr()) == AddressVerdict::Loopback && !is_allowed(endpoint)
+        });
+        self.on_loopback.extend(unapproved.map(|endpoint| SkippedItem {
+            name: endpoint.name.clone(),
+            reason: loopback_message(endpoint.socket_addr()),
+        }));
+    }
+
+    fn record_skipped(&mut self, source: &str, items: impl IntoIterator<Item = SkippedItem>) {
+        self.skipped
+            .entry(source.to_owned())
+            .or_default()
+            .extend(items);
+    }
+}
+
+fn filter_by_name(servers: Vec<Endpoint>, names: &BTreeSet<String>) -> Vec<Endpoint> {
+    servers
+        .into_iter()
+        .filter(|endpoint| names.contains(&endpoint.name))
+        .collect()
+}
+
+/// Returns the stored servers that came from the backend's current sources. The servers of a source that was removed
+/// from the spec are omitted, so they bypass the guard.
+fn current_servers(stored: &[Endpoint], bindings: &[SourceBinding], service: Option<&Service>) -> Vec<Endpoint> {
+    let has_current_source = |endpoint: &&Endpoint| {
+        let is_origin = |binding: &SourceBinding| is_from(endpoint, &binding.query);
+        bindings.iter().any(is_origin) || service.is_some_and(|_| endpoint.source == SERVICES)
+    };
+    stored.iter().filter(has_current_source).cloned().collect()
+}
+
+/// Returns the stored copies of the static servers of `backend`. They stay in service if sources later replace the
+/// static servers.
+fn static_server_copies(previous: &Endpoints, backend: &Backend) -> Vec<Endpoint> {
+    let is_copy = |endpoint: &&Endpoint| {
+        let mut static_servers = backend.servers.iter();
+        endpoint.source == STATIC_SOURCE && static_servers.any(|server| server.name == endpoint.name)
+    };
+    previous
+        .for_backend(&backend.name)
+        .iter()
+        .filter(is_copy)
+        .cloned()
+        .collect()
+}
+
+fn is_from(endpoint: &Endpoint, query: &Query) -> bool {
+    if *query == Query::Docker {
+        return endpoint.source.starts_with("docker ");
+    }
+    endpoint.source == query.to_string()
+}
+
+/// Returns whether services may have upstreams at loopback addresses.
+fn services_allow_loopback(spec: &Spec) -> bool {
+    let services = spec.discovery.services.as_ref();
+    services.is_some_and(|services| services.loopback)
+}
+
+/// Converts the upstreams that a service lists to servers.
+fn upstreams(service: &Service) -> MappedServers {
+    let upstreams = service.upstreams.iter().map(|upstream| Endpoint {
+        name: mapping::sanitize_name(&upstream.to_string()),
+        address: upstream.ip(),
+        port: upstream.port(),
+        weight: 100,
+        zone: None,
+        source: SERVICES.to_owned(),
+    });
+    MappedServers {
+        endpoints: upstreams.collect(),
+        skipped: Vec::new(),
+    }
+}
+
+/// Adds the servers of all of a backend's sources to `servers`, or returns the sources that have not responded yet.
+fn desired_servers(
+    states: &SourceStates,
+    bindings: &[SourceBinding],
+    mut servers: Vec<Endpoint>,
+    current: &[Endpoint],
+    policy: &AddressPolicy<'_>,
+    evaluation: &mut Evaluation,
+) -> DesiredServers {
+    let mut waiting = Vec::new();
+    for binding in bindings {
+        let label = binding.query.to_string();
+        let mut map = |label: &str, state: &SourceState| {
+            let response = state.response()?;
+            evaluation.record_skipped(label, response.skipped.iter().cloned());
+            let mapped = mapping::endpoints(&binding.source, &binding.backend, label, &response.servers);
+            Some(evaluation.filter_allowed(label, mapped, policy, binding.source.allows_loopback()))
+        };
+        if binding.query == Query::Docker {
+            servers.extend(containers(states, current, map));
+            continue;
+        }
+        let state = states.by_query.get(&binding.query);
+        let stored = || {
+            current
+                .iter()
+                .filter(|endpoint| endpoint.source == label)
+                .cloned()
+        };
+        match state.and_then(|state| map(&label, state)) {
+            Some(mapped) => servers.extend(mapped),
+            // The source has only ever failed for this leader, so keep the servers that an earlier leader stored.
+            None if state.is_some_and(|state| state.error.is_some())
+                && stored().next().is_some() =>
+            {
+                servers.extend(stored());
+            }
+            None => waiting.push(label),
+        }
+    }
+    if waiting.is_empty() {
+        DesiredServers::Ready(servers)
+    } else {
+        DesiredServers::Waiting(waiting)
+    }
+}
+
+/// Returns the containers of all nodes. A node that has not published a response to this leader keeps its stored
+/// containers.
+fn containers(
+    states: &SourceStates,
+    current: &[Endpoint],
+    mut map: impl FnMut(&str, &SourceState) -> Option<Vec<Endpoint>>,
+) -> Vec<Endpoint> {
+    let mut servers = Vec::new();
+    let mut labels = BTreeSet::new();
+    for (node, state) in &states.containers {
+        let label = format!("docker {node}");
+        if let Some(mapped) = map(&label, state) {
+            servers.extend(mapped);
+            labels.insert(label);
+        }
+    }
+    let is_unreported = |endpoint: &&Endpoint| {
+        endpoint.source.starts_with("docker ") && !labels.contains(&endpoint.source)
+    };
+    servers.extend(current.iter().filter(is_unreported).cloned());
+    servers
+}
+
+#[cfg(test)]
+#[path = "evaluator_tests.rs"]
+mod tests;

@@ -1,0 +1,516 @@
+use std::net::Ipv4Addr;
+use std::time::Duration;
+
+use hafleet_model::NodeId;
+use hafleet_model::endpoints::ServiceKind;
+use hafleet_model::spec;
+
+use super::*;
+use crate::response::{Address, AddressKind, SourceResponse, Readiness, DiscoveredServer, SourceError};
+use crate::source::SourceUpdate;
+
+const SPEC: &str = "
+version: 1
+frontends:
+  - {name: web, binds: [{port: 80}], default_backend: app}
+backends:
+  - name: app
+    sources:
+      - file: {path: /one, port: 80}
+      - file: {path: /two, port: 80}
+";
+
+fn discovered_server(id: &str, last_octet: u8) -> DiscoveredServer {
+    DiscoveredServer {
+        id: id.into(),
+        addresses: vec![Address {
+            kind: AddressKind::Private,
+            ip: Ipv4Addr::new(192, 0, 2, last_octet).into(),
+        }],
+        port: Some(80),
+        weight: None,
+        zone: None,
+        readiness: Readiness::InService,
+        labels: BTreeMap::new(),
+    }
+}
+
+fn ok_response(ids: &[u8]) -> Result<SourceResponse, SourceError> {
+    let servers = ids.iter().map(|id| discovered_server(&format!("s{id}"), *id));
+    Ok(SourceResponse {
+        servers: servers.collect(),
+        ..SourceResponse::default()
+    })
+}
+
+fn failure() -> Result<SourceResponse, SourceError> {
+    Err(SourceError::unreachable("it", "no"))
+}
+
+/// A simulated leader with its recorded source states, endpoints document and clock.
+struct Leader {
+    spec: Spec,
+    evaluator: Evaluator,
+    states: SourceStates,
+    document: Endpoints,
+    now: Instant,
+}
+
+impl Leader {
+    fn new(text: &str) -> Self {
+        Self {
+            spec: spec::load(text).unwrap().spec,
+            evaluator: Evaluator::new("shop"),
+            states: SourceStates::default(),
+            document: Endpoints::default(),
+            now: Instant::now(),
+        }
+    }
+
+    /// Returns a new leader that inherits the endpoints document but no source state.
+    fn successor(self) -> Self {
+        Self {
+            evaluator: Evaluator::new("shop"),
+            states: SourceStates::default(),
+            ..self
+        }
+    }
+
+    fn receive(&mut self, query: Query, result: Result<SourceResponse, SourceError>) {
+        let update = SourceUpdate {
+            count: 0,
+            at: self.now,
+            result,
+        };
+        self.states.by_query.entry(query).or_default().record(update);
+    }
+
+    fn receive_file(&mut self, path: &str, result: Result<SourceResponse, SourceError>) {
+        self.receive(Query::File(path.into()), result);
+    }
+
+    /// Evaluates the sources and stores the endpoints. Returns the server names and state of the backend `app`.
+    fn evaluate(&mut self) -> (String, BackendState) {
+        let evaluation = self
+            .evaluator
+            .evaluate(&self.spec, &self.states, &self.document, self.now);
+        self.document = evaluation.endpoints;
+        let servers = self.document.for_backend("app").iter().map(|endpoint| endpoint.name.clone());
+        let servers: Vec<_> = servers.collect();
+        (servers.join(" "), evaluation.backends["app"].clone())
+    }
+
+    fn poll(&mut self, first_ids: &[u8], second_ids: &[u8]) -> (String, BackendState) {
+        self.now += Duration::from_secs(10);
+        self.receive_file("/one", ok_response(first_ids));
+        self.receive_file("/two", ok_response(second_ids));
+        self.evaluate()
+    }
+}
+
+fn is_deferred(state: &BackendState) -> bool {
+    matches!(state, BackendState::Deferred(_))
+}
+
+#[test]
+fn backend_waits_until_all_sources_have_responded() {
+    let mut leader = Leader::new(SPEC);
+    leader.receive_file("/one", ok_response(&[1]));
+    let waiting = BackendState::Waiting(vec!["file /two".into()]);
+    assert_eq!(leader.evaluate(), (String::new(), waiting.clone()));
+    leader.receive_file("/two", failure());
+    assert_eq!(leader.evaluate(), (String::new(), waiting));
+    leader.receive_file("/two", ok_response(&[2]));
+    assert_eq!(leader.evaluate(), ("s1 s2".into(), BackendState::InSync));
+}
+
+#[test]
+fn old_servers_are_kept_until_new_sources_respond() {
+    let mut leader = Leader::new(SPEC);
+    leader.poll(&[1], &[2]);
+    leader.spec = spec::load(&SPEC.replace("/two", "/three")).unwrap().spec;
+    leader.receive_file("/one", ok_response(&[1]));
+    assert_eq!(leader.evaluate().0, "s1 s2");
+    leader.receive_file("/three", failure());
+    assert_eq!(leader.evaluate().0, "s1 s2");
+    leader.receive_file("/three", ok_response(&[3]));
+    assert_eq!(leader.evaluate(), ("s1 s3".into(), BackendState::InSync));
+}
+
+#[test]
+fn empty_first_response_of_new_sources_is_deferred() {
+    let mut leader = Leader::new(SPEC);
+    leader.poll(&[1], &[2]);
+    let new_spec = SPEC.replace("/one", "/three").replace("/two", "/four");
+    leader.spec = spec::load(&new_spec).unwrap().spec;
+    let mut poll = || {
+        leader.now += Duration::from_secs(10);
+        leader.receive_file("/three", ok_response(&[]));
+        leader.receive_file("/four", ok_response(&[]));
+        leader.evaluate()
+    };
+    let (servers, state) = poll();
+    assert_eq!((servers.as_str(), is_deferred(&state)), ("s1 s2", true));
+    poll();
+    assert_eq!(poll(), (String::new(), BackendState::InSync));
+}
+
+#[test]
+fn static_servers_are_kept_until_replacing_sources_respond() {
+    let static_spec = "version: 1\nbackends:\n  - {name: app, servers: [{name: s9, address: 192.0.2.9, port: 80}]}\n";
+    let mut leader = Leader::new(static_spec);
+    let copy = |name: &str| Endpoint {
+        name: name.into(),
+        address: Ipv4Addr::new(192, 0, 2, 9).into(),
+        port: 80,
+        weight: 100,
+        zone: None,
+        source: STATIC_SOURCE.into(),
+    };
+    let copies = vec![copy("s8"), copy("s9")];
+    leader.document.backends = [("app".to_owned(), copies)].into();
+    let names = |leader: &mut Leader| {
+        let evaluation =
+            leader
+                .evaluator
+                .evaluate(&leader.spec, &leader.states, &leader.document, leader.now);
+        leader.document = evaluation.endpoints;
+        let servers = leader.document.for_backend("app").iter();
+        servers
+            .map(|server| server.name.clone())
+            .collect::<Vec<_>>()
+    };
+    // The copy of `s8` is dropped, because the spec does not list that server.
+    assert_eq!(names(&mut leader), ["s9"]);
+    leader.spec = spec::load(SPEC).unwrap().spec;
+    assert_eq!(names(&mut leader), ["s9"]);
+    leader.receive_file("/one", ok_response(&[1]));
+    leader.receive_file("/two", ok_response(&[2]));
+    assert_eq!(names(&mut leader), ["s1", "s2"]);
+}
+
+#[test]
+fn errors_never_remove_servers() {
+    let mut leader = Leader::new(SPEC);
+    leader.poll(&[1], &[2]);
+    for _ in 0..10 {
+        leader.now += Duration::from_secs(10);
+        leader.receive_file("/one", failure());
+        leader.receive_file("/two", ok_response(&[2, 3]));
+        assert_eq!(leader.evaluate().0, "s1 s2 s3");
+    }
+}
+
+#[test]
+fn empty_response_applies_after_shrink_confirm_polls() {
+    let two_poll_spec = SPEC.replace("frontends:", "discovery: {shrink_confirm: 2}\nfrontends:");
+    for (spec, polls) in [(SPEC, 3), (two_poll_spec.as_str(), 2)] {
+        let mut leader = Leader::new(spec);
+        leader.poll(&[1], &[]);
+        for _ in 1..polls {
+            let (servers, state) = leader.poll(&[], &[]);
+            assert!(servers == "s1" && is_deferred(&state), "{polls}: {state:?}");
+        }
+        let empty = (String::new(), BackendState::InSync);
+        assert_eq!(leader.poll(&[], &[]), empty, "{polls}");
+    }
+}
+
+#[test]
+fn errors_between_empty_responses_keep_the_servers() {
+    let mut leader = Leader::new(SPEC);
+    leader.poll(&[1], &[]);
+    for _ in 0..5 {
+        leader.poll(&[], &[]);
+        leader.now += Duration::from_secs(10);
+        leader.receive_file("/one", failure());
+        assert_eq!(leader.evaluate().0, "s1");
+    }
+}
+
+#[test]
+fn approval_applies_a_deferred_removal() {
+    let mut leader = Leader::new(SPEC);
+    leader.poll(&[1, 2], &[3]);
+    assert!(is_deferred(&leader.poll(&[1], &[]).1));
+    leader.evaluator.approve("app");
+    assert_eq!(leader.evaluate(), ("s1".into(), BackendState::InSync));
+}
+
+#[test]
+fn new_leader_starts_from_the_stored_endpoints() {
+    let mut leader = Leader::new(SPEC);
+    leader.poll(&[1], &[2]);
+    let mut leader = leader.successor();
+    assert_eq!(leader.evaluate().0, "s1 s2");
+    leader.receive_file("/one", failure());
+    assert_eq!(leader.evaluate().0, "s1 s2");
+    leader.receive_file("/two", ok_response(&[2, 3]));
+    assert_eq!(leader.evaluate(), ("s1 s2 s3".into(), BackendState::InSync));
+}
+
+#[test]
+fn removing_a_source_removes_its_servers_immediately() {
+    let mut leader = Leader::new(SPEC);
+    leader.poll(&[1, 2, 3], &[4]);
+    leader.spec.backends[0].sources.remove(0);
+    assert_eq!(leader.evaluate().0, "s4");
+}
+
+#[test]
+fn containers_are_kept_until_their_node_publishes_again() {
+    let text = SPEC.replace("file: {path: /two, port: 80}", "docker: {}");
+    let mut leader = Leader::new(&text);
+    let node = |id: &str| NodeId::new(id).unwrap();
+    let publish = |leader: &mut Leader, id: &str, mut response: SourceResponse| {
+        for server in &mut response.servers {
+            server
+                .labels
+                .insert(mapping::BACKEND_LABEL.into(), "app".into());
+        }
+        let update = SourceUpdate {
+            count: 0,
+            at: leader.now,
+            result: Ok(response),
+        };
+        leader
+            .states
+            .containers
+            .entry(node(id))
+            .or_default()
+            .record(update);
+    };
+    leader.receive_file("/one", ok_response(&[1]));
+    publish(&mut leader, "a", ok_response(&[2]).unwrap());
+    publish(&mut leader, "b", ok_response(&[3]).unwrap());
+    assert_eq!(leader.evaluate().0, "s1 s2 s3");
+    let mut leader = leader.successor();
+    leader.receive_file("/one", ok_response(&[1]));
+    publish(&mut leader, "b", ok_response(&[3, 4]).unwrap());
+    assert_eq!(leader.evaluate().0, "s1 s2 s3 s4");
+    publish(&mut leader, "a", SourceResponse::default());
+    assert_eq!(leader.evaluate().0, "s1 s3 s4");
+}
+
+#[test]
+fn services_become_backends_and_their_removal_is_guarded() {
+    let text = SPEC.replace("frontends:", "discovery:\n  etcd: {endpoints: ['http://192.0.2.1:2379']}\n  services: {prefix: /haproxy-a, frontend: web}\nfrontends:");
+    let mut leader = Leader::new(&text);
+    let query = Query::for_services(&leader.spec).unwrap();
+    let service = |name: &str, upstream: Option<&str>| Service {
+        name: name.into(),
+        port: 80,
+        balance: None,
+        upstreams: upstream
+            .map(|text| text.parse().unwrap())
+            .into_iter()
+            .collect(),
+        kind: ServiceKind::Http {
+            domain: Some(format!("{name}.test")),
+            path_prefix: None,
+            certificate: None,
+        },
+    };
+    let services = |services: Vec<Service>| {
+        Ok(SourceResponse {
+            services,
+            ..SourceResponse::default()
+        })
+    };
+    let initial = vec![
+        service("db", None),
+        service("shop", Some("192.0.2.7:80")),
+        service("app", None),
+    ];
+    leader.receive(query.clone(), services(initial));
+    leader.evaluate();
+    let evaluation = leader
+        .evaluator
+        .evaluate(&leader.spec, &leader.states, &leader.document, leader.now);
+    assert_eq!(leader.document.for_backend("shop")[0].name, "192.0.2.7:80");
+    let waiting = BackendState::Waiting(vec!["dns db A".into()]);
+    assert_eq!(evaluation.backends["db"], waiting);
+    let skipped: Vec<_> = evaluation.skipped[&query.to_string()].iter().collect();
+    assert_eq!(
+        skipped[0].name, "app",
+        "the spec already has a backend with this name"
+    );
+    for _ in 0..2 {
+        leader.now += Duration::from_secs(10);
+        leader.receive(query.clone(), services(Vec::new()));
+        leader.evaluate();
+        assert_eq!(leader.document.services.len(), 3);
+    }
+    leader.now += Duration::from_secs(10);
+    leader.receive(query, services(Vec::new()));
+    leader.evaluate();
+    assert!(leader.document.services.is_empty() && leader.document.for_backend("shop").is_empty());
+}
+
+/// Returns a server at `socket_addr` that is valid for every kind of source.
+fn server_at(id: &str, socket_addr: &str) -> DiscoveredServer {
+    let socket_addr: std::net::SocketAddr = socket_addr.parse().unwrap();
+    let address = |kind| Address {
+        kind,
+        ip: socket_addr.ip(),
+    };
+    DiscoveredServer {
+        addresses: vec![address(AddressKind::Private)],
+        port: Some(socket_addr.port()),
+        labels: [(mapping::BACKEND_LABEL.to_owned(), "app".to_owned())].into(),
+        ..discovered_server(id, 1)
+    }
+}
+
+fn response_at(addresses: &[(&str, &str)]) -> Result<SourceResponse, SourceError> {
+    let servers = addresses.iter().map(|(id, socket_addr)| server_at(id, socket_addr));
+    Ok(SourceResponse {
+        servers: servers.collect(),
+        ..SourceResponse::default()
+    })
+}
+
+/// Returns a leader whose fleet has an agent at 192.0.2.11:6666 and a backend with `source`.
+fn leader_with_agent(source: &str) -> Leader {
+    let text = format!(
+        "version: 1\ndiscovery: {{etcd: {{endpoints: ['http://192.0.2.1:2379']}}}}\nbackends:\n- name: app\n  sources: [{source}]\n"
+    );
+    let mut leader = Leader::new(&text);
+    let agent = ("lb1".parse().unwrap(), "192.0.2.11:6666".parse().unwrap());
+    leader.evaluator.agents = [agent].into_iter().collect();
+    leader
+}
+
+fn evaluate_result(leader: &mut Leader, result: Result<SourceResponse, SourceError>) -> Evaluation {
+    leader.now += Duration::from_secs(10);
+    let binding = bindings::source_bindings(&leader.spec, &[], "shop").remove(0);
+    if binding.query == Query::Docker {
+        let state = leader.states.containers.entry("lb1".parse().unwrap());
+        state.or_default().record(SourceUpdate {
+            count: 0,
+            at: leader.now,
+            result,
+        });
+    } else {
+        leader.receive(binding.query, result);
+    }
+    let evaluation = leader
+        .evaluator
+        .evaluate(&leader.spec, &leader.states, &leader.document, leader.now);
+    leader.document = evaluation.endpoints.clone();
+    evaluation
+}
+
+fn names(evaluation: &Evaluation) -> Vec<&str> {
+    let servers = evaluation.endpoints.for_backend("app").iter();
+    servers.map(|server| server.name.as_str()).collect()
+}
+
+#[test]
+fn every_source_skips_only_the_servers_at_agent_ports() {
+    for (source, port) in [
+        ("file: {path: /x", ""),
+        ("etcd: {port: 1", ""),
+        ("docker: {port: 1", ""),
+        ("dns: {name: app.test, record: srv", ""),
+        ("ec2: {vpc: vpc-1", ", port: 6666"),
+    ] {
+        let mut leader = leader_with_agent(&format!("{{{source}{port}}}}}"));
+        let addresses = [
+            ("bad", "192.0.2.11:6666"),
+            ("own", "127.0.0.11:6666"),
+            ("fine", "192.0.2.7:6666"),
+        ];
+        let evaluation = evaluate_result(&mut leader, response_at(&addresses));
+        assert_eq!(names(&evaluation).len(), 1, "{source}: {evaluation:?}");
+        assert_eq!(
+            evaluation.endpoints.for_backend("app")[0].address,
+            Ipv4Addr::new(192, 0, 2, 7)
+        );
+        assert_eq!(evaluation.rejected.len(), 2);
+        let skipped = evaluation.skipped.values().flatten();
+        let skipped: Vec<_> = skipped
+            .filter(|item| item.reason.contains("a port of the agent of lb1"))
+            .collect();
+        assert_eq!(skipped.len(), 2, "{evaluation:?}");
+    }
+}
+
+#[test]
+fn loopback_requires_opt_in_but_existing_servers_are_kept() {
+    let addresses = [("here", "127.0.0.5:80"), ("fine", "192.0.2.7:80")];
+    let mut leader = leader_with_agent("{file: {path: /x, loopback: true}}");
+    let evaluation = evaluate_result(&mut leader, response_at(&addresses));
+    assert_eq!(names(&evaluation), ["fine", "here"]);
+    assert!(evaluation.rejected.is_empty() && evaluation.on_loopback.is_empty());
+
+    let mut leader = leader_with_agent("{file: {path: /x}}");
+    let evaluation = evaluate_result(&mut leader, response_at(&addresses));
+    assert_eq!(names(&evaluation), ["fine"]);
+    let rejected = evaluation.rejected.first().unwrap();
+    assert!(
+        rejected.name == "here" && rejected.reason.contains("127.0.0.5:80"),
+        "{rejected:?}"
+    );
+    assert!(rejected.reason.contains("`loopback: true`"), "{rejected:?}");
+
+    // The fleet stored a loopback server before `loopback: true` was required.
+    let mut leader = leader_with_agent("{file: {path: /x}}");
+    leader.document = legacy_endpoints(&addresses);
+    let extended = [addresses.as_slice(), &[("new", "127.0.0.6:80")]].concat();
+    let evaluation = evaluate_result(&mut leader, response_at(&extended));
+    assert_eq!(names(&evaluation), ["fine", "here"]);
+    assert_eq!(evaluation.on_loopback.first().unwrap().name, "here");
+    assert_eq!(evaluation.rejected.first().unwrap().name, "new");
+}
+
+/// Returns endpoints as written by a release without address restrictions.
+fn legacy_endpoints(addresses: &[(&str, &str)]) -> Endpoints {
+    let servers = addresses.iter().map(|(name, socket_addr)| {
+        let socket_addr: std::net::SocketAddr = socket_addr.parse().unwrap();
+        Endpoint {
+            name: (*name).into(),
+            address: socket_addr.ip(),
+            port: socket_addr.port(),
+            weight: 100,
+            zone: None,
+            source: "file /x".into(),
+        }
+    });
+    Endpoints {
+        backends: [("app".to_owned(), servers.collect())].into(),
+        ..Endpoints::default()
+    }
+}
+
+#[test]
+fn stored_server_at_an_agent_port_is_always_removed() {
+    let addresses = [("bad", "127.0.0.11:6666"), ("here", "127.0.0.5:80")];
+    for result in [response_at(&addresses), failure()] {
+        let mut leader = leader_with_agent("{file: {path: /x, loopback: true}}");
+        leader.document = legacy_endpoints(&addresses);
+        assert_eq!(names(&evaluate_result(&mut leader, result)), ["here"]);
+    }
+}
+
+#[test]
+fn servers_that_share_a_name_are_never_renamed() {
+    let mut leader = Leader::new(SPEC);
+    let mut poll = |addresses: &[u8]| {
+        leader.now += Duration::from_secs(10);
+        let servers = addresses.iter().map(|last_octet| discovered_server("web", *last_octet)).collect();
+        let shared = SourceResponse {
+            servers,
+            ..SourceResponse::default()
+        };
+        leader.receive_file("/one", Ok(shared));
+        leader.receive_file("/two", ok_response(&[9]));
+        leader.evaluate().0
+    };
+    assert_eq!(poll(&[2]), "s9 web");
+    // A new server does not take over the plain name, even if it sorts first.
+    assert_eq!(poll(&[1, 2]), "s9 web web-192.0.2.1:80");
+    // It also does not inherit the name later, which would give it the other server's drain state.
+    assert_eq!(poll(&[1]), "s9 web-192.0.2.1:80");
+    assert_eq!(poll(&[1, 3]), "s9 web-192.0.2.1:80 web-192.0.2.3:80");
+}

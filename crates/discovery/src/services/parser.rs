@@ -1,0 +1,207 @@
+//! Parses and validates the keys of one service.
+
+use std::fmt;
+use std::net::SocketAddr;
+
+use hafleet_model::endpoints::{Service, ServiceKind};
+use hafleet_model::secrets::{CertificateName, Confidential};
+
+use super::layout::{RawService, Section};
+use super::values;
+
+/// A valid service.
+#[derive(Debug)]
+pub(super) struct ParsedService {
+    pub(super) service: Service,
+    /// The certificate that is embedded in its `cert` key.
+    pub(super) certificate: Option<(CertificateName, Confidential)>,
+    /// The key and reason of each problem that does not invalidate the service.
+    pub(super) warnings: Vec<(String, String)>,
+}
+
+/// A parser for one service. It continues after an error, so that all errors are reported.
+pub(super) struct ServiceParser<'a> {
+    raw: &'a RawService<'a>,
+    errors: Vec<String>,
+    warnings: Vec<(String, String)>,
+    certificate: Option<(CertificateName, Confidential)>,
+}
+
+impl<'a> ServiceParser<'a> {
+    /// Returns the service, or all of its errors joined into one message.
+    pub(super) fn parse(
+        raw: &'a RawService<'a>,
+        certificates: &dyn CertificateStore,
+    ) -> Result<ParsedService, String> {
+        let mut parser = Self {
+            raw,
+            errors: Vec::new(),
+            warnings: Vec::new(),
+            certificate: None,
+        };
+        let name = values::name(raw.name);
+        parser.errors.extend(name.err());
+        let service = match raw.section {
+            Section::Http => parser.http(certificates),
+            Section::Tcp => parser.tcp(),
+        };
+        if !parser.errors.is_empty() {
+            return Err(parser.errors.join("; "));
+        }
+        Ok(ParsedService {
+            service,
+            certificate: parser.certificate,
+            warnings: parser.warnings,
+        })
+    }
+
+    fn http(&mut self, certificates: &dyn CertificateStore) -> Service {
+        let has_route = self.raw.field("domain").is_some() || self.raw.field("url_beg").is_some();
+        if !has_route {
+            let reason = "neither `domain` nor `url_beg` is set: set at least one";
+            self.errors.push(reason.to_owned());
+        }
+        let kind = ServiceKind::Http {
+            domain: self.optional_value("domain", values::domain),
+            path_prefix: self.optional_value("url_beg", values::path),
+            certificate: self.certificate(certificates),
+        };
+        self.service("port", values::http_balance, kind)
+    }
+
+    fn tcp(&mut self) -> Service {
+        let kind = ServiceKind::Tcp {
+            external_port: self.port("external_port"),
+        };
+        self.service("internal_port", values::tcp_balance, kind)
+    }
+
+    fn service(
+        &mut self,
+        port: &str,
+        balance: fn(&str) -> Result<String, String>,
+        kind: ServiceKind,
+    ) -> Service {
+        let port = self.port(port);
+        Service {
+            name: self.raw.name.to_owned(),
+            port,
+            balance: self.optional_value("balance", balance),
+            upstreams: self.upstreams(port),
+            kind,
+        }
+    }
+
+    /// Parses an optional key, and records an error if its value is invalid.
+    fn optional_value<T>(&mut self, key: &str, parse: fn(&str) -> Result<T, String>) -> Option<T> {
+        let result = parse(self.raw.field(key)?);
+        result.map_err(|reason| self.errors.push(format!("`{key}`: {reason}")))
+            .ok()
+    }
+
+    /// Parses a required port.
+    fn port(&mut self, key: &str) -> u16 {
+        if self.raw.field(key).is_none() {
+            self.errors.push(format!("`{key}` is missing: set it to a port"));
+        }
+        self.optional_value(key, values::port).unwrap_or_default()
+    }
+
+    fn certificate(&mut self, certificates: &dyn CertificateStore) -> Option<String> {
+        let cert = self.raw.field("cert")?;
+        match resolve_certificate(self.raw.name, cert, certificates) {
+            Ok(ServiceCertificate { name, pem, warning }) => {
+                let text = name.to_string();
+                self.certificate = pem.map(|pem| (name, pem));
+                self.warnings.extend(warning.map(|reason| ("cert".to_owned(), reason)));
+                Some(text)
+            }
+            Err(reason) => {
+                self.errors.push(format!("`cert`: {reason}"));
+                None
+            }
+        }
+    }
+
+    /// Returns the sorted, deduplicated upstreams. Invalid upstreams cause warnings. It is an error if all are invalid,
+    /// because the service must not fall back to DNS.
+    fn upstreams(&mut self, port: u16) -> Vec<SocketAddr> {
+        let mut upstreams = Vec::new();
+        for (key, value) in &self.raw.upstreams {
+            match values::upstream(value, port) {
+                Ok(upstream) => upstreams.push(upstream),
+                Err(reason) => self.warnings.push((format!("upstreams/{key}"), reason)),
+            }
+        }
+        if upstreams.is_empty() && !self.raw.upstreams.is_empty() {
+            let last_reason = self.warnings.last().map_or("", |(_, reason)| reason);
+            let reason = format!("all `upstreams` are invalid: {last_reason}");
+            self.errors.push(reason);
+        }
+        upstreams.sort_unstable();
+        upstreams.dedup();
+        upstreams
+    }
+}
+
+/// Access to the fleet's certificates. The agent implements it, because this crate does not parse certificates.
+pub trait CertificateStore: fmt::Debug + Send + Sync + 'static {
+    /// Validates a PEM bundle with a certificate, chain and key in any order and format, and returns its normalized
+    /// form.
+    ///
+    /// # Errors
+    /// Fails if the key is missing or does not match, or the certificate has expired. The message never contains key
+    /// material.
+    fn validate(&self, pem: &Confidential) -> Result<Confidential, String>;
+
+    /// Returns whether the fleet has a certificate with this name.
+    fn contains(&self, name: &CertificateName) -> bool;
+}
+
+/// The certificate that a service's `cert` key resolves to.
+#[derive(Debug)]
+struct ServiceCertificate {
+    name: CertificateName,
+    /// The PEM bundle, if the key contains a valid one.
+    pem: Option<Confidential>,
+    /// The reason why the bundle in etcd is invalid, if the previous certificate stays in use.
+    warning: Option<String>,
+}
+
+/// Resolves the `cert` value of `service`, which is a PEM bundle or the name of a fleet certificate.
+///
+/// An invalid bundle never replaces a certificate that the fleet already has.
+fn resolve_certificate(service: &str, cert: &str, certificates: &dyn CertificateStore) -> Result<ServiceCertificate, String> {
+    let name = |text: &str| CertificateName::new(text).map_err(|error| error.to_string());
+    if !cert.contains("-----BEGIN ") {
+        return existing_certificate(name(cert)?, certificates);
+    }
+    // Service names may contain a colon, but certificate names may not.
+    let name = name(&format!("etcd-{}.pem", service.replace(':', "@")))?;
+    match certificates.validate(&Confidential::new(cert)) {
+        Ok(pem) => Ok(ServiceCertificate {
+            name,
+            pem: Some(pem),
+            warning: None,
+        }),
+        Err(reason) if certificates.contains(&name) => Ok(ServiceCertificate {
+            name,
+            pem: None,
+            warning: Some(format!("{reason}; keeping the previous certificate")),
+        }),
+        Err(reason) => Err(reason),
+    }
+}
+
+fn existing_certificate(name: CertificateName, certificates: &dyn CertificateStore) -> Result<ServiceCertificate, String> {
+    if !certificates.contains(&name) {
+        return Err(format!(
+            "the fleet has no certificate {name}: add it, or store the PEM in this key"
+        ));
+    }
+    Ok(ServiceCertificate {
+        name,
+        pem: None,
+        warning: None,
+    })
+}

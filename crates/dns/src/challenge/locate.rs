@@ -1,0 +1,277 @@
+//! Determines where a domain's challenge record belongs, from the records read so far. Performs no I/O.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use super::ChallengeError;
+use crate::provider::ZoneExcerpt;
+use crate::record::{RoutingPolicy, RecordData, RecordKey, RecordSet, RecordType};
+
+/// The label that is prepended to the domain (RFC 8555, section 8.4).
+const CHALLENGE_LABEL: &str = "_acme-challenge";
+
+const MAX_CNAME_DEPTH: usize = 8;
+
+/// The part of a zone that has been read.
+#[derive(Debug, Default)]
+pub(super) struct ZoneView {
+    sets: BTreeMap<RecordKey, RecordSet>,
+    queried: BTreeSet<String>,
+    is_complete: bool,
+    /// The zone apex, taken to be the shortest name read.
+    apex: String,
+}
+
+/// The result of locating a challenge record.
+#[derive(Debug, PartialEq, Eq)]
+pub(super) enum Location {
+    /// The record's name, and its current TXT set.
+    Found(String, Option<RecordSet>),
+    /// The names that must be read first.
+    Unread(BTreeSet<String>),
+}
+
+impl ZoneView {
+    /// Adds `excerpt`, the result of reading the names in `queried`.
+    pub(super) fn merge(&mut self, queried: BTreeSet<String>, excerpt: ZoneExcerpt) {
+        let sets = excerpt.sets.into_iter();
+        self.sets.extend(sets.map(|set| (set.key.clone(), set)));
+        self.queried.extend(queried);
+        self.is_complete |= excerpt.is_complete;
+        let names = self.sets.keys().map(|key| &key.name);
+        let apex = names.min_by_key(|name| name.len());
+        self.apex = apex.cloned().unwrap_or_default();
+    }
+
+    /// Locates the challenge record of `domain`, following CNAMEs.
+    pub(super) fn locate(&self, domain: &str) -> Result<Location, ChallengeError> {
+        let mut name = format!("{CHALLENGE_LABEL}.{domain}");
+        for _ in 0..MAX_CNAME_DEPTH {
+            if !self.has_read(&name) {
+                return Ok(Location::Unread([name].into()));
+            }
+            if !is_within(&name, &self.apex) {
+                return Err(ChallengeError::OutsideZone {
+                    name,
+                    zone: self.apex.clone(),
+                });
+            }
+            if let Some(target) = self.cname_target(&name) {
+                name = target.to_owned();
+                continue;
+            }
+            return self.txt_set(&name).map(|txt_set| Location::Found(name, txt_set));
+        }
+        Err(ChallengeError::Conflict {
+            name,
+            reason: "the CNAME chain is too long",
+        })
+    }
+
+    /// Checks that a record at `name` would not stop other names from resolving. A wildcard does not match a name that
+    /// exists, even if it exists only as the ancestor of another name (RFC 4592, section 2.2.2).
+    ///
+    /// Returns the names that must be read first, or an empty set if the check passed.
+    ///
+    /// # Errors
+    /// Fails if the record would shadow a wildcard, or if `name` is in a delegated zone.
+    pub(super) fn check_shadowing(&self, name: &str) -> Result<BTreeSet<String>, ChallengeError> {
+        let (mut ancestor, mut hidden) = (name, None);
+        loop {
+            if !self.has_read(ancestor) {
+                return Ok([ancestor.to_owned()].into());
+            }
+            if ancestor != self.apex && self.has_type(ancestor, &RecordType::Other("NS".to_owned())) {
+                return Err(ChallengeError::OutsideZone {
+                    name: name.to_owned(),
+                    zone: self.apex.clone(),
+                });
+            }
+            if self.exists(ancestor) {
+                break;
+            }
+            let Some((_, parent)) = ancestor.split_once('.') else {
+                break;
+            };
+            hidden = (ancestor != name).then_some(ancestor);
+            ancestor = parent;
+        }
+        let Some(hidden) = hidden else {
+            return Ok(BTreeSet::new());
+        };
+        let wildcard = format!("*.{ancestor}");
+        if !self.has_read(&wildcard) {
+            return Ok([wildcard].into());
+        }
+        match self.sets.keys().any(|key| key.name == wildcard) {
+            true => Err(ChallengeError::ShadowsWildcard {
+                name: name.to_owned(),
+                hidden: hidden.to_owned(),
+                wildcard,
+            }),
+            false => Ok(BTreeSet::new()),
+        }
+    }
+
+    fn has_read(&self, name: &str) -> bool {
+        self.is_complete || self.queried.contains(name)
+    }
+
+    fn exists(&self, name: &str) -> bool {
+        self.sets.keys().any(|key| is_within(&key.name, name))
+    }
+
+    fn has_type(&self, name: &str, record_type: &RecordType) -> bool {
+        let mut keys = self.sets.keys();
+        keys.any(|key| key.name == name && key.record_type == *record_type)
+    }
+
+    fn cname_target(&self, name: &str) -> Option<&str> {
+        let set = self.sets.get(&RecordKey::new(name, RecordType::Cname))?;
+        values(set).iter().next().map(String::as_str)
+    }
+
+    fn txt_set(&self, name: &str) -> Result<Option<RecordSet>, ChallengeError> {
+        let mut sets = self.sets.values();
+        let txt_set = sets.find(|set| set.key.name == name && set.key.record_type == RecordType::Txt);
+        match txt_set {
+            Some(set) if !is_simple_txt(set) => Err(ChallengeError::Conflict {
+                name: name.to_owned(),
+                reason: "the existing TXT records use a routing policy or are aliases",
+            }),
+            txt_set => Ok(txt_set.cloned()),
+        }
+    }
+}
+
+/// Returns whether `name` equals `ancestor` or is a subdomain of it.
+fn is_within(name: &str, ancestor: &str) -> bool {
+    let prefix = name.strip_suffix(ancestor);
+    prefix.is_some_and(|prefix| prefix.is_empty() || prefix.ends_with('.'))
+}
+
+/// Returns whether `set` is a TXT set with simple routing and literal values.
+pub(super) fn is_simple_txt(set: &RecordSet) -> bool {
+    set.key.record_type == RecordType::Txt
+        && set.policy == RoutingPolicy::Simple
+        && matches!(set.data, RecordData::Values { .. })
+}
+
+/// Returns the values of `set`, which are empty for an alias.
+pub(super) fn values(set: &RecordSet) -> &BTreeSet<String> {
+    static NONE: BTreeSet<String> = BTreeSet::new();
+    match &set.data {
+        RecordData::Values { values, .. } => values,
+        RecordData::Alias { .. } => &NONE,
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn zone_view(sets: &[(&str, RecordType, &str)]) -> ZoneView {
+        let ns = RecordType::Other("NS".to_owned());
+        let apex = [("example.com", ns, "")];
+        let sets = apex.iter().chain(sets);
+        let sets = sets.map(|(name, kind, value)| {
+            RecordSet::simple(name, kind.clone(), 60, [(*value).to_owned()])
+        });
+        let mut view = ZoneView::default();
+        let excerpt = ZoneExcerpt {
+            sets: sets.collect(),
+            is_complete: true,
+        };
+        view.merge(BTreeSet::new(), excerpt);
+        view
+    }
+
+    fn shadowed_name(view: &ZoneView, domain: &str) -> Option<String> {
+        match view.check_shadowing(&format!("{CHALLENGE_LABEL}.{domain}")) {
+            Ok(unread) => {
+                assert!(unread.is_empty(), "{unread:?}");
+                None
+            }
+            Err(ChallengeError::ShadowsWildcard { hidden, .. }) => Some(hidden),
+            Err(other) => panic!("{other}"),
+        }
+    }
+
+    #[test]
+    fn challenge_record_never_shadows_a_wildcard() {
+        let wildcard = ("*.example.com", RecordType::A, "192.0.2.1");
+        let www = ("www.example.com", RecordType::A, "192.0.2.2");
+        let below = ("x.api.example.com", RecordType::A, "192.0.2.3");
+        let zone = zone_view(&[wildcard.clone(), www.clone(), below]);
+        assert_eq!(shadowed_name(&zone, "example.com"), None);
+        assert_eq!(shadowed_name(&zone, "www.example.com"), None);
+        // This name already exists as an empty non-terminal, so the wildcard does not match it anyway.
+        assert_eq!(shadowed_name(&zone, "api.example.com"), None);
+        assert_eq!(shadowed_name(&zone, "y.api.example.com"), None);
+        assert_eq!(
+            shadowed_name(&zone, "shop.example.com").as_deref(),
+            Some("shop.example.com")
+        );
+        // All names below `b` would stop resolving too.
+        assert_eq!(
+            shadowed_name(&zone, "a.b.example.com").as_deref(),
+            Some("b.example.com")
+        );
+        assert_eq!(shadowed_name(&zone_view(&[www]), "shop.example.com"), None);
+    }
+
+    #[test]
+    fn cnames_are_followed_within_the_zone() {
+        let cname = |name, target| (name, RecordType::Cname, target);
+        let zone = zone_view(&[
+            cname("_acme-challenge.www.example.com", "a.acme.example.com"),
+            cname("a.acme.example.com", "b.acme.example.com"),
+            ("b.acme.example.com", RecordType::Txt, "\"x\""),
+            cname("_acme-challenge.far.example.com", "x.example.net"),
+            cname(
+                "_acme-challenge.loop.example.com",
+                "_acme-challenge.loop.example.com",
+            ),
+            ("sub.example.com", RecordType::Other("NS".to_owned()), ""),
+        ]);
+        let Ok(Location::Found(name, Some(txt_set))) = zone.locate("www.example.com") else {
+            panic!("{:?}", zone.locate("www.example.com"));
+        };
+        assert_eq!(name, "b.acme.example.com");
+        assert!(values(&txt_set).contains("\"x\""));
+        let is_outside_zone = |error| matches!(error, Err(ChallengeError::OutsideZone { .. }));
+        assert!(is_outside_zone(zone.locate("far.example.com").map(|_| ())));
+        assert!(is_outside_zone(zone.locate("www.example.org").map(|_| ())));
+        let looped = zone.locate("loop.example.com");
+        assert!(matches!(looped, Err(ChallengeError::Conflict { .. })));
+        let delegated = zone.check_shadowing("_acme-challenge.www.sub.example.com");
+        assert!(is_outside_zone(delegated.map(|_| ())));
+    }
+
+    #[test]
+    fn only_relevant_names_are_read() {
+        let www = RecordSet::simple("www.example.com", RecordType::A, 60, [String::new()]);
+        let ns = RecordType::Other("NS".to_owned());
+        let ns = RecordSet::simple("example.com", ns, 60, [String::new()]);
+        let mut view = ZoneView::default();
+        let mut queried = Vec::new();
+        loop {
+            let unread = match view.locate("www.example.com").unwrap() {
+                Location::Unread(names) => names,
+                Location::Found(name, _) => view.check_shadowing(&name).unwrap(),
+            };
+            if unread.is_empty() {
+                break;
+            }
+            queried.extend(unread.iter().cloned());
+            let excerpt = ZoneExcerpt {
+                sets: vec![www.clone(), ns.clone()],
+                is_complete: false,
+            };
+            view.merge(unread, excerpt);
+        }
+        assert_eq!(
+            queried,
+            ["_acme-challenge.www.example.com", "www.example.com"]
+        );
+    }
+}

@@ -1,0 +1,278 @@
+//! The state that a leader keeps for each name between rounds: the observed ownership, its own writes, and rejections.
+
+use std::time::{Duration, SystemTime};
+
+use tokio::time::Instant;
+
+use super::status::LastChange;
+use crate::fence::Ownership;
+use crate::provider::{ChangeId, ChangeStatus};
+use crate::record::RecordSet;
+
+/// The maximum number of rejections recorded per name.
+const MAX_REJECTIONS: usize = 8;
+
+/// `CONTESTED_REPAIR_COUNT` repairs within this time indicate that another program manages the same records.
+const REPAIR_WINDOW: Duration = Duration::from_secs(3600);
+const CONTESTED_REPAIR_COUNT: usize = 3;
+
+#[derive(Debug, Clone, Default)]
+pub(super) struct NameState {
+    /// The ownership that was last read or written.
+    observed: Option<Ownership>,
+    /// The time at which `observed` was first known.
+    observed_since: Option<Instant>,
+    /// The start of the last request that confirmed `observed`.
+    confirmed_at: Option<Instant>,
+    /// The ownership from this leader's last applied write, and the time at which it was sent.
+    last_write: Option<(Ownership, Instant)>,
+    /// Writes with an unknown outcome, as pairs of the expected ownership and its successor.
+    unresolved: Vec<(Option<Ownership>, Ownership)>,
+    /// The record sets after this leader's last write.
+    written_sets: Option<Vec<RecordSet>>,
+    /// Record sets that the provider rejected, each with the reason and the earliest time for a retry.
+    rejections: Vec<(Vec<RecordSet>, String, Instant)>,
+    /// The times at which external modifications were reverted.
+    repairs: Vec<Instant>,
+    /// The earliest time to retry a rejected write that changed only the ownership record.
+    suspended_until: Option<Instant>,
+    /// Limits batching with other names: 0 allows it, 1 allows it only for removals, and 2 or more forces a separate
+    /// batch.
+    pub(super) isolation_level: usize,
+    /// This leader's last record change, with its ID while propagation is being polled.
+    change: Option<(Option<ChangeId>, LastChange)>,
+}
+
+impl NameState {
+    /// The state of a name that has not been read yet.
+    pub(super) const EMPTY: Self = Self {
+        observed: None,
+        observed_since: None,
+        confirmed_at: None,
+        last_write: None,
+        unresolved: Vec::new(),
+        written_sets: None,
+        rejections: Vec::new(),
+        repairs: Vec::new(),
+        suspended_until: None,
+        isolation_level: 0,
+        change: None,
+    };
+
+    /// Records the `ownership` returned by a read that started at `started` and has just finished. Returns whether this
+    /// shows that one of this leader's unresolved writes was applied.
+    pub(super) fn observe(&mut self, ownership: Option<&Ownership>, started: Instant) -> bool {
+        if self.observed.as_ref() != ownership || self.observed_since.is_none() {
+            self.observed = ownership.cloned();
+            self.observed_since = Some(Instant::now());
+        }
+        self.confirmed_at = Some(started);
+        let applied = self
+            .unresolved
+            .iter()
+            .find(|(_, next)| Some(next) == ownership)
+            .map(|(_, next)| next.clone());
+        // A write can never be applied once the ownership that it expects has been replaced.
+        self.unresolved.retain(|(base, _)| base.as_ref() == ownership);
+        if let Some(next) = &applied {
+            self.last_write = Some((next.clone(), started));
+        }
+        applied.is_some()
+    }
+
+    /// Records a write that is about to be sent, which replaces `base` with `next`.
+    pub(super) fn record_attempt(&mut self, base: Option<Ownership>, next: Ownership) {
+        self.unresolved.push((base, next));
+    }
+
+    /// Records an applied write.
+    ///
+    /// `next` is `None` if the name was released. `sets` are the resulting record sets, or `None` if the write changed
+    /// only the ownership record and left undesired sets in place.
+    pub(super) fn record_write(
+        &mut self,
+        next: Option<Ownership>,
+        sets: Option<Vec<RecordSet>>,
+        sent_at: Instant,
+    ) {
+        self.unresolved.clear();
+        self.observed.clone_from(&next);
+        self.observed_since = Some(Instant::now());
+        self.confirmed_at = Some(sent_at);
+        self.last_write = next.map(|next| (next, sent_at));
+        self.suspended_until = None;
+        if let Some(sets) = sets {
+            self.rejections
+                .retain(|(rejected, ..)| !are_same_sets(rejected, &sets));
+            self.written_sets = Some(sets);
+        }
+    }
+
+    /// Records that an external modification was reverted.
+    pub(super) fn record_repair(&mut self) {
+        let now = Instant::now();
+        self.repairs.push(now);
+        self.repairs
+            .retain(|at| now.saturating_duration_since(*at) < REPAIR_WINDOW);
+    }
+
+    /// Returns the number of repairs in the last hour, if it is high enough to report.
+    pub(super) fn repeated_repairs(&self, now: Instant) -> Option<usize> {
+        let repairs = self.repairs.iter();
+        let recent = repairs.filter(|at| now.saturating_duration_since(**at) < REPAIR_WINDOW);
+        Some(recent.count()).filter(|count| *count >= CONTESTED_REPAIR_COUNT)
+    }
+
+    /// Records that a write changed the name's records.
+    pub(super) fn record_change(&mut self, id: Option<ChangeId>) {
+        let change = LastChange {
+            at: SystemTime::now(),
+            in_sync_at: None,
+        };
+        self.change = Some((id, change));
+    }
+
+    /// Records the propagation status of the change `id`.
+    pub(super) fn record_status(&mut self, id: &ChangeId, status: ChangeStatus) {
+        if let Some((pending_id, change)) = &mut self.change
+            && pending_id.as_ref() == Some(id)
+            && status == ChangeStatus::InSync
+        {
+            change.in_sync_at = Some(SystemTime::now());
+            *pending_id = None;
+        }
+    }
+
+    /// Returns whether the propagation of the change `id` is still being polled.
+    pub(super) fn awaits(&self, id: &ChangeId) -> bool {
+        matches!(&self.change, Some((Some(known), _)) if known == id)
+    }
+
+    /// Records that the provider rejected `sets`, which are not retried before `until`.
+    pub(super) fn record_rejection(&mut self, sets: Vec<RecordSet>, reason: String, until: Instant) {
+        self.rejections
+            .retain(|(rejected, ..)| !are_same_sets(rejected, &sets));
+        self.rejections.push((sets, reason, until));
+        // Drop the oldest entries, which are no longer desired.
+        let surplus = self.rejections.len().saturating_sub(MAX_REJECTIONS);
+        self.rejections.drain(..surplus);
+    }
+
+    /// Suspends writes that change only the ownership record, after the provider rejected one.
+    pub(super) fn suspend(&mut self, until: Instant) {
+        self.suspended_until = Some(until);
+    }
+
+    /// Returns whether writes that change only the ownership record are suspended.
+    pub(super) fn is_suspended(&self, now: Instant) -> bool {
+        self.suspended_until.is_some_and(|until| now < until)
+    }
+
+    /// Returns the provider's reason if it recently rejected `sets`.
+    pub(super) fn rejection(&self, sets: &[RecordSet], now: Instant) -> Option<&str> {
+        let mut rejections = self.rejections.iter();
+        let refused = rejections.find(|(refused, _, until)| now < *until && are_same_sets(refused, sets));
+        refused.map(|(_, reason, _)| reason.as_str())
+    }
+
+    /// Returns whether a recent rejection requires removals to be sent separately from other changes.
+    pub(super) fn needs_separate_removals(&self, now: Instant) -> bool {
+        self.isolation_level > 0 || self.has_rejection(now)
+    }
+
+    /// Returns whether any rejected record sets are waiting for a retry.
+    pub(super) fn has_rejection(&self, now: Instant) -> bool {
+        self.rejections.iter().any(|(.., until)| now < *until)
+    }
+
+    /// Returns how long the ownership is known to have been unchanged, measured up to the last read rather than up to
+    /// now.
+    pub(super) fn unchanged_for(&self) -> Duration {
+        match (self.observed_since, self.confirmed_at) {
+            (Some(since), Some(confirmed)) => confirmed.saturating_duration_since(since),
+            _ => Duration::ZERO,
+        }
+    }
+
+    /// Returns the earliest time at which a read can show that the lease has expired.
+    pub(super) fn lease_expiry(&self, lease_ttl: Duration) -> Option<Instant> {
+        self.observed_since.map(|since| since + lease_ttl)
+    }
+
+    /// Returns whether `ownership` is from this leader's last write.
+    pub(super) fn is_last_write(&self, ownership: Option<&Ownership>) -> bool {
+        matches!((&self.last_write, ownership), (Some((written, _)), Some(observed)) if written == observed)
+    }
+
+    /// Returns whether this leader has written the name and not released it since.
+    pub(super) fn has_written(&self) -> bool {
+        self.last_write.is_some()
+    }
+
+    /// Returns the time at which this leader's last write was sent.
+    pub(super) fn last_write_at(&self) -> Option<Instant> {
+        self.last_write.as_ref().map(|(_, sent_at)| *sent_at)
+    }
+
+    pub(super) fn written_sets(&self) -> Option<&[RecordSet]> {
+        self.written_sets.as_deref()
+    }
+
+    pub(super) fn last_change(&self) -> Option<LastChange> {
+        self.change.as_ref().map(|(_, change)| *change)
+    }
+}
+
+/// Returns whether both slices contain the same sets, in any order.
+pub(super) fn are_same_sets(left: &[RecordSet], right: &[RecordSet]) -> bool {
+    let sorted = |sets| {
+        let mut sorted = Vec::from_iter(sets);
+        sorted.sort_unstable();
+        sorted
+    };
+    left.len() == right.len() && sorted(left) == sorted(right)
+}
+
+#[cfg(test)]
+mod tests {
+    use hafleet_model::{FleetName, NodeId, Term};
+
+    use super::*;
+
+    fn ownership(sequence: u64) -> Ownership {
+        Ownership {
+            fleet: FleetName::new("shop").unwrap(),
+            term: Term(2),
+            leader: NodeId::new("a").unwrap(),
+            sequence,
+            nonce: sequence,
+            ca_fingerprint: None,
+        }
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn unchanged_time_runs_from_end_of_first_read_to_start_of_last() {
+        let mut state = NameState::default();
+        let started = Instant::now();
+        tokio::time::advance(Duration::from_secs(5)).await;
+        state.observe(Some(&ownership(1)), started);
+        tokio::time::advance(Duration::from_secs(60)).await;
+        assert_eq!(state.unchanged_for(), Duration::ZERO, "time without a read must not count");
+        state.observe(Some(&ownership(1)), Instant::now());
+        assert_eq!(state.unchanged_for().as_secs(), 60);
+        state.observe(Some(&ownership(2)), Instant::now());
+        assert_eq!(state.unchanged_for(), Duration::ZERO);
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn read_recognises_any_unresolved_attempt() {
+        let mut state = NameState::default();
+        state.observe(Some(&ownership(1)), Instant::now());
+        state.record_attempt(Some(ownership(1)), ownership(2));
+        state.record_attempt(Some(ownership(1)), ownership(3));
+        assert!(!state.observe(Some(&ownership(1)), Instant::now()));
+        assert!(state.observe(Some(&ownership(2)), Instant::now()));
+        assert!(state.is_last_write(Some(&ownership(2))));
+        assert!(!state.observe(Some(&ownership(3)), Instant::now()));
+    }
+}

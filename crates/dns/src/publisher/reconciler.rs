@@ -1,0 +1,430 @@
+//! The control loop of one zone: read, decide and write, with the state that persists between rounds.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+use std::time::{Duration, SystemTime};
+
+use hafleet_kit::Backoff;
+use hafleet_model::spec::PublishedName;
+use rand::rngs::StdRng;
+use rand::{Rng as _, RngExt as _};
+use tokio::time::Instant;
+
+use super::PublicationInput;
+use super::checks::CheckReconciler;
+use super::clients::ZoneClients;
+use super::decide::{Action, Decisions, DecisionContext};
+use super::name_state::NameState;
+use super::retry::RetryState;
+use super::read_back::LastRead;
+use crate::lease::{Lease, renewal_interval};
+use crate::plan;
+use crate::provider::{ChangeId, ChangeStatus, Provider, ProviderError};
+use crate::record::RecordSet;
+
+/// The interval between full reads of a zone, chosen so that drift is detected within a minute.
+const FULL_READ_INTERVAL: Duration = Duration::from_secs(55);
+
+/// The minimum delay until a zone's next round, which is also the delay after an unfinished round.
+const MIN_ROUND_DELAY: Duration = Duration::from_millis(500);
+
+/// The maximum number of decide-and-write passes per round. After a rejected batch, removals and other changes need
+/// separate passes.
+const MAX_PASSES: usize = 4;
+
+/// Reconciles the fleet's records and health checks in one zone.
+pub(super) struct ZoneReconciler {
+    pub(super) clients: ZoneClients,
+    /// The record sets from the last read, with this leader's later writes applied. `None` while the zone's state is
+    /// unknown.
+    pub(super) records: Option<Vec<RecordSet>>,
+    /// The start of the last full read.
+    read_at: Option<Instant>,
+    pub(super) last_read: Option<LastRead>,
+    /// The time since which some member has been unreachable.
+    pub(super) degraded_since: Option<Instant>,
+    /// The remaining time of another leader's lease on any of the fleet's names, in any zone, while this leader has no quorum.
+    pub(super) rival_lease: Option<Duration>,
+    pub(super) names: BTreeMap<String, NameState>,
+    /// Names that an operator released. They are not published again until they are adopted.
+    pub(super) released: BTreeSet<String>,
+    pub(super) retry: RetryState,
+    pub(super) pending_changes: PendingChanges,
+    pub(super) decisions: Decisions,
+    /// The client identities that wrote successfully in this round.
+    pub(super) authorized: BTreeSet<String>,
+    /// Whether changes remain because of a concurrent writer, a rejected batch or the time limit.
+    pub(super) is_unfinished: bool,
+    pub(super) checks: CheckReconciler,
+    rng: StdRng,
+}
+
+impl ZoneReconciler {
+    pub(super) fn new(provider: Arc<dyn Provider>, rng: StdRng) -> Self {
+        Self {
+            clients: ZoneClients::new(provider),
+            records: None,
+            read_at: None,
+            last_read: None,
+            degraded_since: None,
+            rival_lease: None,
+            names: BTreeMap::new(),
+            released: BTreeSet::new(),
+            retry: RetryState::default(),
+            pending_changes: PendingChanges::default(),
+            decisions: Decisions::default(),
+            authorized: BTreeSet::new(),
+            is_unfinished: false,
+            checks: CheckReconciler::default(),
+            rng,
+        }
+    }
+
+    /// Runs one round unless the zone is backing off. An error starts a backoff and is stored in `retry`.
+    pub(super) async fn run_round(
+        &mut self,
+        input: &PublicationInput,
+        spec_names: &[PublishedName],
+        all_zones_open: bool,
+    ) {
+        if self.retry.is_backing_off(Instant::now()) {
+            return;
+        }
+        match self.reconcile(input, spec_names, all_zones_open).await {
+            Ok(()) => {
+                self.retry.reset();
+                let provider = Arc::clone(self.provider());
+                self.pending_changes.poll_due(&*provider, &mut self.names).await;
+            }
+            Err(error) => self.back_off(&error),
+        }
+    }
+
+    /// Reads the zone if that is due, and returns the longest remaining lease of another leader. Writes nothing.
+    pub(super) async fn longest_lease(
+        &mut self,
+        input: &PublicationInput,
+        spec_names: &[PublishedName],
+        all_zones_open: bool,
+    ) -> Option<Duration> {
+        if !self.retry.is_backing_off(Instant::now())
+            && self.is_read_due(input)
+            && let Err(error) = self.read().await
+        {
+            self.back_off(&error);
+        }
+        self.rival_lease = None;
+        self.decide(input, spec_names, all_zones_open);
+        let leases = self
+            .decisions
+            .names
+            .iter()
+            .filter_map(|decision| match decision.lease {
+                Lease::Wait(remaining) => Some(remaining),
+                Lease::Tied { .. } | Lease::Superseded { .. } => {
+                    Some(input.publication.lease_ttl.duration())
+                }
+                Lease::Held | Lease::Free | Lease::Acquirable | Lease::Foreign { .. } => None,
+            });
+        leases.max()
+    }
+
+    /// Returns whether the provider last reported that the zone does not exist.
+    pub(super) fn is_deleted(&self) -> bool {
+        matches!(self.retry.last_failure(), Some((_, ProviderError::InvalidZone { .. })))
+    }
+
+    /// Returns whether the fleet owned a name in the zone at the last decision.
+    pub(super) fn has_owned_names(&self, input: &PublicationInput) -> bool {
+        let mut owners = self
+            .decisions
+            .names
+            .iter()
+            .filter_map(|name| name.current.ownership.as_ref());
+        owners.any(|ownership| input.claimant.owns(ownership))
+    }
+
+    /// Returns the client that reads the zone.
+    pub(super) fn provider(&self) -> &Arc<dyn Provider> {
+        self.clients.reader()
+    }
+
+    pub(super) fn back_off(&mut self, error: &ProviderError) {
+        tracing::warn!(zone = self.provider().zone(), %error, "DNS updates are paused");
+        let jitter = self.jitter();
+        self.retry.record_failure(error, jitter);
+    }
+
+    /// Returns a random number from 0 to 1.
+    pub(super) fn jitter(&mut self) -> f64 {
+        self.rng.random_range(0.0..1.0)
+    }
+
+    /// Returns a fresh nonce for one write attempt.
+    pub(super) fn nonce(&mut self) -> u64 {
+        self.rng.next_u64()
+    }
+
+    async fn reconcile(
+        &mut self,
+        input: &PublicationInput,
+        spec_names: &[PublishedName],
+        all_zones_open: bool,
+    ) -> Result<(), ProviderError> {
+        self.authorized.clear();
+        let is_degraded = input.nodes.values().any(|node| !node.is_live);
+        self.degraded_since = is_degraded.then(|| self.degraded_since.unwrap_or_else(Instant::now));
+        self.is_unfinished = false;
+        let is_fresh = self.is_read_due(input);
+        if is_fresh {
+            self.read().await?;
+        }
+        self.decide(input, spec_names, all_zones_open);
+        if !is_fresh && self.depends_on_other_writer() {
+            self.read().await?;
+            self.decide(input, spec_names, all_zones_open);
+        }
+        if self.checks.collect_result() {
+            self.decide(input, spec_names, all_zones_open);
+        }
+        self.checks.detect_inherited_checks(&self.decisions);
+        for _ in 0..MAX_PASSES {
+            let mut pending = self.decisions.names.clone();
+            pending.retain(|decision| decision.action != Action::Skip);
+            if pending.is_empty() {
+                break;
+            }
+            self.write(input, pending).await?;
+            // Decide again, so that the status is current and changes that waited for removals can follow.
+            self.decide(input, spec_names, all_zones_open);
+        }
+        // Verify after writing, because writes are more urgent.
+        if self
+            .read_back_due(input)
+            .is_some_and(|at| at <= Instant::now())
+        {
+            self.read_back().await?;
+            self.decide(input, spec_names, all_zones_open);
+            let mut decisions = self.decisions.names.iter();
+            self.is_unfinished |= decisions.any(|decision| decision.action != Action::Skip);
+        }
+        let provider = Arc::clone(self.provider());
+        let fleet = &input.claimant.fleet;
+        self.checks.spawn_if_needed(&provider, fleet, &self.decisions);
+        Ok(())
+    }
+
+    /// Reads the entire zone, which also resolves writes whose responses were lost.
+    pub(super) async fn read(&mut self) -> Result<(), ProviderError> {
+        let started = Instant::now();
+        let records = self.clients.records().await;
+        let records = records.inspect_err(|_| self.records = None)?;
+        self.read_at = Some(started);
+        self.record_read(records, started);
+        Ok(())
+    }
+
+    /// Records the result of a read that started at `started`.
+    pub(super) fn record_read(&mut self, records: Vec<RecordSet>, started: Instant) {
+        for (name, state) in &mut self.names {
+            let current = plan::current_records(name, &records);
+            if state.observe(current.ownership.as_ref(), started) {
+                state.record_change(None);
+            }
+        }
+        self.last_read = Some(LastRead {
+            records: records.clone(),
+            at: started,
+            wall_time: SystemTime::now(),
+            is_outdated: false,
+        });
+        self.records = Some(records);
+    }
+
+    pub(super) fn decide(
+        &mut self,
+        input: &PublicationInput,
+        spec_names: &[PublishedName],
+        all_zones_open: bool,
+    ) {
+        let Some(records) = &self.records else {
+            return;
+        };
+        let highest = plan::highest_ownership(|ownership| input.claimant.owns(ownership), records);
+        let mut decisions = DecisionContext {
+            input,
+            spec_names,
+            all_zones_open,
+            zone: self.provider().zone(),
+            capacity: self.provider().capacity(),
+            records,
+            highest: highest.as_ref(),
+            rival_lease: self.rival_lease,
+            names: &self.names,
+            released: &self.released,
+            checks: self.checks.ids(),
+            checks_error: self.checks.error(),
+            now: Instant::now(),
+        }
+        .decide();
+        let read_at = self.read_at.unwrap_or_else(Instant::now);
+        let decided_names: BTreeSet<_> = decisions
+            .names
+            .iter()
+            .map(|decision| decision.name.clone())
+            .collect();
+        self.names.retain(|name, _| decided_names.contains(name));
+        for decision in &mut decisions.names {
+            let is_new = !self.names.contains_key(&decision.name);
+            let state = self.names.entry(decision.name.clone()).or_default();
+            if is_new {
+                state.observe(decision.current.ownership.as_ref(), read_at);
+            }
+            let now = Instant::now();
+            if decision.action == Action::Skip && !state.has_rejection(now) {
+                state.isolation_level = 0;
+            }
+            let client = decision
+                .spec_zone
+                .as_ref()
+                .map(|spec_zone| self.clients.for_zone(spec_zone));
+            let denial = client.and_then(|client| client.denial(now));
+            decision.held_back.extend(denial);
+        }
+        self.decisions = decisions;
+    }
+
+    /// Returns whether the cached records are missing or stale, or another leader's lease may have expired.
+    fn is_read_due(&self, input: &PublicationInput) -> bool {
+        self.records.is_none() || self.next_read_at(input).is_none_or(|at| Instant::now() >= at)
+    }
+
+    fn next_read_at(&self, input: &PublicationInput) -> Option<Instant> {
+        let lease_ttl = input.publication.lease_ttl.duration();
+        let waiting = self
+            .decisions
+            .names
+            .iter()
+            .filter(|decision| matches!(decision.lease, Lease::Wait(_)));
+        let expiries = waiting.filter_map(|decision| {
+            let state = self.names.get(&decision.name)?;
+            state.lease_expiry(lease_ttl)
+        });
+        let read_at = self.read_at?;
+        let mut expiries = expiries.peekable();
+        // Read more often while waiting for a lease, because its expiry is measured from when the last write was first
+        // observed.
+        let interval = match expiries.peek() {
+            Some(_) => FULL_READ_INTERVAL.min(lease_ttl / 4),
+            None => FULL_READ_INTERVAL,
+        };
+        // Ignore expiries before the last read, which did not confirm them.
+        let expiries = expiries.filter(|at| *at > read_at);
+        expiries.chain([read_at + interval]).min()
+    }
+
+    /// Returns whether a pending write would replace an ownership record other than this leader's last write.
+    fn depends_on_other_writer(&self) -> bool {
+        self.decisions.names.iter().any(|decision| {
+            let state = self.names.get(&decision.name);
+            let is_ours =
+                state.is_some_and(|state| state.is_last_write(decision.current.ownership.as_ref()));
+            decision.action != Action::Skip && !is_ours
+        })
+    }
+
+    /// Returns the time at which this zone needs its next round.
+    pub(super) fn next_round_at(&self, input: &PublicationInput) -> Instant {
+        let now = Instant::now();
+        if let Some((at, _)) = self.retry.last_failure().filter(|(at, _)| *at > now) {
+            return at;
+        }
+        if self.is_unfinished {
+            return now + MIN_ROUND_DELAY;
+        }
+        let renewal = renewal_interval(input.publication.lease_ttl.duration());
+        let held = self
+            .decisions
+            .names
+            .iter()
+            .filter(|decision| decision.lease == Lease::Held)
+            .filter_map(|decision| self.names.get(&decision.name));
+        let write_times = held
+            .filter(|state| !state.is_suspended(now))
+            .filter_map(NameState::last_write_at);
+        let renewals = write_times.map(|written_at| written_at + renewal);
+        let deadlines = renewals
+            .chain(self.checks.next_poll_at(now))
+            .chain(self.next_read_at(input))
+            .chain(self.read_back_due(input))
+            .chain(self.pending_changes.next_poll_at());
+        deadlines.min().map_or(now + MIN_ROUND_DELAY, |at| at.max(now + MIN_ROUND_DELAY))
+    }
+}
+
+/// The delay before the first status poll. Route 53 usually needs up to a minute (Amazon Route 53 API Reference,
+/// `ChangeResourceRecordSets`).
+const INITIAL_POLL_DELAY: Duration = Duration::from_secs(2);
+
+const MAX_POLL_DELAY: Duration = Duration::from_secs(16);
+
+/// The number of polls after which a change is no longer tracked.
+const MAX_POLLS: u32 = 40;
+
+/// The accepted changes of a zone that have not yet propagated to all name servers.
+#[derive(Debug, Default)]
+pub(super) struct PendingChanges {
+    pending: Vec<PendingChange>,
+}
+
+#[derive(Debug)]
+struct PendingChange {
+    id: ChangeId,
+    polls: u32,
+    next_poll_at: Instant,
+}
+
+impl PendingChanges {
+    /// Starts tracking an accepted change.
+    pub(super) fn track(&mut self, id: ChangeId) {
+        self.pending.push(PendingChange {
+            id,
+            polls: 0,
+            next_poll_at: Instant::now() + INITIAL_POLL_DELAY,
+        });
+    }
+
+    /// Polls the status of the changes that are due. Failed polls are retried later.
+    pub(super) async fn poll_due(
+        &mut self,
+        provider: &dyn Provider,
+        names: &mut BTreeMap<String, NameState>,
+    ) {
+        // Stop tracking changes that later changes to the same names have superseded.
+        self.pending
+            .retain(|pending| names.values().any(|state| state.awaits(&pending.id)));
+        let now = Instant::now();
+        for pending in self
+            .pending
+            .iter_mut()
+            .filter(|pending| pending.next_poll_at <= now)
+        {
+            let result = provider.status(&pending.id).await;
+            pending.polls += 1;
+            pending.next_poll_at = Instant::now() + Backoff::new(INITIAL_POLL_DELAY, MAX_POLL_DELAY).delay(pending.polls);
+            if let Ok(status) = result {
+                for state in names.values_mut() {
+                    state.record_status(&pending.id, status);
+                }
+                if status == ChangeStatus::InSync {
+                    pending.polls = MAX_POLLS;
+                }
+            }
+        }
+        self.pending.retain(|pending| pending.polls < MAX_POLLS);
+    }
+
+    pub(super) fn next_poll_at(&self) -> Option<Instant> {
+        self.pending.iter().map(|pending| pending.next_poll_at).min()
+    }
+}

@@ -1,0 +1,111 @@
+//! In a fleet of 120 nodes, one round removes a dead node even while Route 53 rejects other changes.
+
+use std::time::{Duration, Instant};
+
+use hafleet_dns::{Provider as _, PublicationInput, Publisher, RecordData};
+use hafleet_model::spec::{DnsHealthCheck, NodeAddress, Routing, TimeSpan};
+
+use crate::publishing::{id, published_name, node, publisher, publication_input};
+use crate::harness::Harness;
+
+const NAME: &str = "each.example.com";
+
+/// The time limit for removing a dead node from DNS, excluding failure detection (`docs/contributing/benchmarks.md`).
+const MAX_REMOVAL_TIME: Duration = Duration::from_secs(2);
+
+/// Returns an input with 120 nodes and one name.
+fn large_fleet_input(routing: Routing) -> PublicationInput {
+    let mut input = publication_input("n1", 1, vec![published_name(NAME, routing)]);
+    input.nodes = (1..=120)
+        .map(|last_octet| (id(&format!("n{last_octet}")), node(last_octet, true)))
+        .collect();
+    input
+}
+
+async fn values(harness: &Harness) -> Vec<String> {
+    let zone = harness.route53().zone("example.com").await.unwrap();
+    let records = zone.records().await.unwrap();
+    let sets = records.into_iter().filter(|set| set.key.name == NAME);
+    let values = sets.filter_map(|set| match set.data {
+        RecordData::Values { values, .. } => Some(values),
+        RecordData::Alias { .. } => None,
+    });
+    values.flatten().collect()
+}
+
+/// Fails the published node `last_octet` in the round that applies `input`, and asserts that the round removes it.
+/// Returns the number of published addresses and the held-back messages.
+async fn fail_node(
+    harness: &Harness,
+    publisher: &mut Publisher,
+    input: &mut PublicationInput,
+    last_octet: u8,
+) -> (usize, String) {
+    let address = format!("192.0.2.{last_octet}");
+    assert!(values(harness).await.contains(&address), "{address} must be published initially");
+    input
+        .nodes
+        .insert(id(&format!("n{last_octet}")), node(last_octet, false));
+    let started = Instant::now();
+    let round = publisher.run_round(input).await;
+    let elapsed = started.elapsed();
+    let remaining = values(harness).await;
+    assert!(!remaining.contains(&address), "{address} is still published");
+    assert!(elapsed < MAX_REMOVAL_TIME, "{elapsed:?}");
+    println!("removed n{last_octet} in {elapsed:?}; {} addresses remain", remaining.len());
+    let held_back = round.names.iter().flat_map(|name| name.held_back.clone());
+    (remaining.len(), held_back.collect::<Vec<_>>().join("; "))
+}
+
+#[tokio::test]
+async fn dead_node_is_removed_while_additions_are_rejected() {
+    // Route 53 rejects all weighted sets and all new health checks.
+    let harness = Harness::start(&[("STRICT_R53_REFUSE", "Weight"), ("STRICT_R53_CHECKS", "0")]);
+    harness.create_zone("example.com", false).await;
+    let mut input = large_fleet_input(Routing::Multivalue);
+    let mut publisher = publisher(&harness);
+    publisher.run_round(&input).await;
+
+    // There are more nodes than the limit of 100.
+    let (count, held_back) = fail_node(&harness, &mut publisher, &mut input, 7).await;
+    assert_eq!(count, 100, "an excluded node must take the free slot");
+    assert!(held_back.contains("at most 100 nodes"), "{held_back}");
+
+    // The change to weighted routing is rejected.
+    input.publication.records[0].routing = Routing::Weighted;
+    let (count, held_back) = fail_node(&harness, &mut publisher, &mut input, 8).await;
+    assert_eq!(count, 99);
+    assert!(held_back.contains("rejected the change"), "{held_back}");
+    fail_node(&harness, &mut publisher, &mut input, 20).await;
+
+    // Health checks cannot be created.
+    input.publication.records[0].routing = Routing::Multivalue;
+    input.publication.records[0].health_check = Some(DnsHealthCheck {
+        port: 80,
+        path: None,
+        interval: TimeSpan::from_secs(30),
+        fall: 3,
+    });
+    fail_node(&harness, &mut publisher, &mut input, 10).await;
+    tokio::time::sleep(Duration::from_millis(500)).await;
+    let (_, held_back) = fail_node(&harness, &mut publisher, &mut input, 11).await;
+    assert!(held_back.contains("failed to update health checks"), "{held_back}");
+
+    // There are more addresses than the limit of 400.
+    input.publication.records[0].health_check = None;
+    input.publication.records[0].routing = Routing::Simple;
+    let kinds = [NodeAddress::Public, NodeAddress::Private];
+    input.publication.records[0].addresses = kinds.to_vec();
+    for number in 0..200_u8 {
+        let mut extra_node = node(1, true);
+        extra_node.addresses = [
+            (NodeAddress::Public, [198, 51, 100, number].into()),
+            (NodeAddress::Private, [10, 0, 0, number].into()),
+        ]
+        .into();
+        input.nodes.insert(id(&format!("m{number}")), extra_node);
+    }
+    let (count, held_back) = fail_node(&harness, &mut publisher, &mut input, 12).await;
+    assert_eq!(count, 400);
+    assert!(held_back.contains("at most 400 addresses"), "{held_back}");
+}

@@ -1,0 +1,174 @@
+//! Authentication by client certificate, bearer token or loopback connection. Of the loopback callers, only root and
+//! the users in `lb_agent.users` may make changes.
+//!
+//! Each token is tied to a user certificate and has that certificate's role for as long as it is valid. Roles therefore
+//! always come from the fleet's CA, and requests are forwarded to the leader on behalf of a user.
+
+use std::os::unix::fs::MetadataExt as _;
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+
+use hafleet_api::http::is_for_loopback;
+use hafleet_identity::{Caller, Credentials, Principal, HttpPeer};
+use hafleet_model::Digest;
+use http::{HeaderMap, header};
+use rustls_pki_types::CertificateDer;
+use serde::Deserialize;
+
+use super::response::RequestError;
+use super::users::LocalUsers;
+
+/// Shorter tokens could be guessed.
+const MIN_TOKEN_LEN: usize = 20;
+
+/// The accepted ways to authenticate, other than client certificates.
+#[derive(Debug, Clone)]
+pub struct AuthConfig {
+    pub tokens: Vec<TokenFiles>,
+    pub local: LoopbackIdentity,
+    /// The loopback callers that may make changes.
+    pub users: LocalUsers,
+}
+
+/// A bearer token and the user it represents. Both files are reread on each use.
+#[derive(Debug, Clone, PartialEq, Eq, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct TokenFiles {
+    pub file: PathBuf,
+    pub certificate: PathBuf,
+}
+
+/// The identity of callers that present neither a token nor a certificate.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub enum LoopbackIdentity {
+    /// Such callers are rejected.
+    Rejected,
+    /// Loopback callers act as this node.
+    Node,
+    /// Loopback callers act as the user in this certificate file, which is reread on each use.
+    User(PathBuf),
+}
+
+/// Reads a token file and returns the token's digest.
+///
+/// # Errors
+/// Fails if the file is unreadable or accessible to all users, or if the token is malformed. The message includes the
+/// path.
+pub fn read_token(file: &Path) -> Result<Digest, String> {
+    let name = file.display();
+    let unreadable = |error: std::io::Error| format!("{name}: {error}");
+    let mode = std::fs::metadata(file).map_err(unreadable)?.mode();
+    if mode & 0o007 != 0 {
+        return Err(format!(
+            "{name}: token file is accessible to all users; run `chmod o= {name}` and generate a new token"
+        ));
+    }
+    let text = std::fs::read_to_string(file).map_err(unreadable)?;
+    let token = text.trim();
+    let is_printable = token.bytes().all(|byte| byte.is_ascii_graphic());
+    if token.len() < MIN_TOKEN_LEN || !is_printable {
+        return Err(format!(
+            "{name}: a token must be one line of at least {MIN_TOKEN_LEN} printable ASCII \
+             characters without spaces; generate one with `openssl rand -hex 32`"
+        ));
+    }
+    Ok(Digest::of(token.as_bytes()))
+}
+
+pub(super) struct Authenticator {
+    config: AuthConfig,
+    credentials: Arc<Credentials>,
+}
+
+impl Authenticator {
+    pub(super) fn new(config: AuthConfig, credentials: Arc<Credentials>) -> Self {
+        Self { config, credentials }
+    }
+
+    /// Checks that an authenticated caller may make changes. Returns the local user's label, or `None` if the caller
+    /// presented a token or certificate.
+    pub(super) fn authorize_change(
+        &self,
+        peer: &HttpPeer,
+        headers: &HeaderMap,
+    ) -> Result<Option<&str>, RequestError> {
+        if peer.caller.is_some() || headers.contains_key(header::AUTHORIZATION) {
+            return Ok(None);
+        }
+        let label = peer.uid.and_then(|uid| self.config.users.get(uid));
+        label.map(Some)
+            .ok_or_else(|| RequestError::local_user_denied(peer.uid))
+    }
+
+    /// Identifies the caller by token, client certificate or loopback address, in that order.
+    pub(super) fn authenticate(&self, peer: &HttpPeer, headers: &HeaderMap) -> Result<Caller, RequestError> {
+        if let Some(authorization) = headers.get(header::AUTHORIZATION) {
+            let token = authorization.to_str().ok().and_then(bearer);
+            let token = token.ok_or_else(|| {
+                RequestError::unauthenticated("the header Authorization is to be: Bearer TOKEN")
+            })?;
+            return self.by_token(peer, token);
+        }
+        match &peer.caller {
+            Some(caller) if matches!(caller.identity.principal, Principal::Node(_)) => Err(
+                RequestError::forbidden("the certificate is a node's, and a person's is needed here"),
+            ),
+            Some(caller) => Ok(caller.clone()),
+            None => self.by_loopback(peer, headers),
+        }
+    }
+
+    fn by_token(&self, peer: &HttpPeer, token: &str) -> Result<Caller, RequestError> {
+        // Compare digests, so that timing reveals nothing about the token.
+        let presented = Digest::of(token.as_bytes());
+        for files in &self.config.tokens {
+            match read_token(&files.file) {
+                Ok(digest) if digest == presented => return self.user_from_file(peer, &files.certificate),
+                Ok(_) => {}
+                Err(error) => tracing::warn!(error, "cannot read a file in lb_agent.tokens"),
+            }
+        }
+        Err(RequestError::unauthenticated("the token is not known here"))
+    }
+
+    fn by_loopback(&self, peer: &HttpPeer, headers: &HeaderMap) -> Result<Caller, RequestError> {
+        if self.config.local == LoopbackIdentity::Rejected || !peer.remote.ip().is_loopback() {
+            return Err(RequestError::unauthenticated(
+                "show a token, in the header Authorization: Bearer TOKEN, or the certificate of a person of the fleet",
+            ));
+        }
+        if headers.contains_key(header::ORIGIN) || !is_for_loopback(headers) {
+            return Err(RequestError::forbidden(
+                "a web page is behind this request, and pages have no business here: call 127.0.0.1 or localhost from a program",
+            ));
+        }
+        match &self.config.local {
+            LoopbackIdentity::User(certificate) => self.user_from_file(peer, certificate),
+            LoopbackIdentity::Node | LoopbackIdentity::Rejected => Ok(Caller {
+                identity: self.credentials.identity().clone(),
+                remote: peer.remote,
+                addresses: Vec::new(),
+                // This empty certificate is never presented: only user certificates are forwarded.
+                certificate: Arc::new(CertificateDer::from(Vec::new())),
+                via: None,
+            }),
+        }
+    }
+
+    fn user_from_file(&self, peer: &HttpPeer, certificate: &Path) -> Result<Caller, RequestError> {
+        let verified = self.credentials.verify_token_owner_file(certificate);
+        let (identity, certificate) = verified.map_err(|problem| {
+            RequestError::forbidden(format!(
+                "in whose name this would be done counts no more: {problem}"
+            ))
+        })?;
+        Ok(Caller::delegated(identity, certificate, peer.remote))
+    }
+}
+
+fn bearer(value: &str) -> Option<&str> {
+    let (scheme, token) = value.split_once(' ')?;
+    scheme
+        .eq_ignore_ascii_case("bearer")
+        .then_some(token.trim())
+}

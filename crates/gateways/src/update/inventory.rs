@@ -1,0 +1,274 @@
+//! Queries EC2 for the instances in the configured security groups.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::fmt;
+use std::time::Duration;
+
+use aws_config::environment::EnvironmentVariableRegionProvider;
+use aws_config::meta::region::ProvideRegion as _;
+use aws_config::profile::ProfileFileRegionProvider;
+use futures_util::future::join_all;
+use hafleet_aws::{Ec2Api, Instance, InstanceQuery, SourceError};
+use jiff::tz::TimeZone;
+use jiff::{Timestamp, ToSpan as _, Zoned};
+
+use super::{UpdateErrorKind, Settings, UpdateError};
+
+/// The region to query for the list of regions. Every region of a partition can list the others.
+const BOOTSTRAP_REGION: &str = "us-east-1";
+
+/// The instances found in EC2, in a deterministic order.
+#[derive(Debug)]
+pub(super) struct Inventory {
+    /// All instances, sorted by ID.
+    pub(super) instances: Vec<Instance>,
+    /// The members of each group, keyed by the ID or name given on the command line. An instance may be in several
+    /// groups.
+    pub(super) groups: BTreeMap<String, Vec<Instance>>,
+    /// Whether the regions were discovered, because neither `--region` nor the environment names one.
+    pub(super) is_all_regions: bool,
+    /// A warning about regions that were not queried.
+    pub(super) warning: Option<String>,
+}
+
+impl Inventory {
+    /// Returns the regions that have at least one instance.
+    pub(super) fn regions(&self) -> BTreeSet<&str> {
+        let regions = self
+            .instances
+            .iter()
+            .map(|instance| instance.region.as_str());
+        regions.collect()
+    }
+
+    /// Returns the groups that have no running instance.
+    pub(super) fn empty_groups(&self) -> Vec<&str> {
+        let empty = self.groups.iter().filter(|(_, members)| members.is_empty());
+        empty.map(|(group, _)| group.as_str()).collect()
+    }
+}
+
+/// Queries EC2 once for all groups. `previous` has the regions that supplied servers in the last update; none of them may be skipped.
+pub(super) async fn instances(
+    settings: &Settings,
+    previous: &BTreeSet<String>,
+) -> Result<Inventory, UpdateError> {
+    let ec2 = settings.ec2.as_ref();
+    let mut query = InstanceQuery {
+        security_groups: settings.security_groups.iter().cloned().collect(),
+        regions: settings.regions.iter().cloned().collect(),
+        ..InstanceQuery::default()
+    };
+    let has_region = !settings.regions.is_empty() || is_region_configured().await;
+    let (mut found, warning) = match has_region {
+        true => (ec2.instances(&query).await, None),
+        false => query_all_regions(ec2, &mut query, previous).await?,
+    };
+    if !settings.delay.is_zero()
+        && let Ok(found) = &mut found
+    {
+        let launch_times = launched_since(Timestamp::now(), settings.delay);
+        query.filters = [("launch-time".to_owned(), launch_times)].into();
+        let recent = ec2.instances(&query).await;
+        let recent = recent.map_err(|error| source_error(&error))?;
+        found.retain(|instance| recent.iter().all(|recent| recent.id != instance.id));
+    }
+    let found = found.map_err(|error| source_error(&error))?;
+    let instances: Vec<_> = found.into_iter().filter(Instance::is_in_service).collect();
+    let groups = settings
+        .security_groups
+        .iter()
+        .map(|group| (group.clone(), members(&instances, group)))
+        .collect();
+    Ok(Inventory {
+        instances,
+        groups,
+        is_all_regions: !has_region,
+        warning,
+    })
+}
+
+/// Returns whether the environment or an AWS profile specifies a region.
+async fn is_region_configured() -> bool {
+    let from_environment = EnvironmentVariableRegionProvider::new().region().await;
+    from_environment.is_some() || ProfileFileRegionProvider::new().region().await.is_some()
+}
+
+/// The result of [`Ec2Api::instances`], with a warning about skipped regions.
+type QueryResult = (Result<Vec<Instance>, SourceError>, Option<String>);
+
+/// Queries all regions, and adds those that responded to `query`. A region that rejects the request is skipped, because
+/// organizations block unused regions (AWS Organizations User Guide, "Service control policies"). The query fails if
+/// all regions reject it, or if one in `previous` does.
+async fn query_all_regions(
+    ec2: &dyn Ec2Api,
+    query: &mut InstanceQuery,
+    previous: &BTreeSet<String>,
+) -> Result<QueryResult, UpdateError> {
+    let query_for = |region: &str| InstanceQuery {
+        regions: [region.to_owned()].into(),
+        ..query.clone()
+    };
+    let regions = match ec2.regions(BOOTSTRAP_REGION).await {
+        Ok(Some(regions)) => regions,
+        Ok(None) => {
+            let warning = "only the region of this instance is asked, since ec2:DescribeRegions is not allowed: allow it, or \
+                        name the regions with --region";
+            let found = ec2.instances(query).await.map_err(|error| source_error(&error))?;
+            let is_missing =
+                |region: &&String| found.iter().all(|instance| instance.region != **region);
+            if let Some(region) = previous.iter().find(is_missing) {
+                return Err(region_lost(region, &"ec2:DescribeRegions is denied"));
+            }
+            return Ok((Ok(found), Some(warning.to_owned())));
+        }
+        Err(cause) => {
+            // An instance query gives the most useful error for credential and network problems.
+            let probe = ec2.instances(&query_for(BOOTSTRAP_REGION)).await;
+            probe.map_err(|error| source_error(&error))?;
+            let message = format!(
+                "EC2 does not say which regions there are: {cause}; nothing was changed (--region names some)"
+            );
+            return Err(UpdateError::new(UpdateErrorKind::Unreachable, message));
+        }
+    };
+    let requests = regions.iter().map(|region| {
+        let query = query_for(region);
+        async move { (region.clone(), ec2.instances(&query).await) }
+    });
+    let results = join_all(requests).await;
+    let (mut found, mut rejected) = (Vec::new(), Vec::new());
+    for (region, result) in results {
+        match result {
+            Ok(instances) => {
+                query.regions.insert(region);
+                found.extend(instances);
+            }
+            Err(error @ SourceError::Denied { .. }) if previous.contains(&region) => {
+                return Err(region_lost(&region, &error));
+            }
+            Err(error @ SourceError::Denied { .. }) => rejected.push((region, error)),
+            Err(error) => return Ok((Err(error), None)),
+        }
+    }
+    if query.regions.is_empty()
+        && let Some((_, error)) = rejected.pop()
+    {
+        return Ok((Err(error), None));
+    }
+    found.sort_by(|a, b| a.id.cmp(&b.id));
+    let names: Vec<_> = rejected.into_iter().map(|(region, _)| region).collect();
+    let warning = (!names.is_empty()).then(|| {
+        format!(
+            "these regions refuse to tell their instances, and are left out: {}",
+            names.join(", ")
+        )
+    });
+    Ok((Ok(found), warning))
+}
+
+/// Returns wildcard values for EC2's `launch-time` filter that match every time since `delay` ago: single seconds, then
+/// whole minutes, hours and days. The range extends to a day after `now`, to allow for clock skew.
+fn launched_since(now: Timestamp, delay: Duration) -> BTreeSet<String> {
+    let end = now.to_zoned(TimeZone::UTC).saturating_add(1.day());
+    let mut time: Zoned = now.to_zoned(TimeZone::UTC).saturating_sub(delay);
+    let mut values = BTreeSet::new();
+    while time <= end {
+        let (pattern, step) = match (time.hour(), time.minute(), time.second()) {
+            (0, 0, 0) => ("%Y-%m-%dT*", 1.day()),
+            (_, 0, 0) => ("%Y-%m-%dT%H:*", 1.hour()),
+            (_, _, 0) => ("%Y-%m-%dT%H:%M:*", 1.minute()),
+            _ => ("%Y-%m-%dT%H:%M:%S*", 1.second()),
+        };
+        values.insert(time.strftime(pattern).to_string());
+        time = time.saturating_add(step);
+    }
+    values
+}
+
+fn members(instances: &[Instance], group: &str) -> Vec<Instance> {
+    let is_member = |instance: &&Instance| {
+        let mut groups = instance.security_groups.iter();
+        groups.any(|candidate| candidate.id == group || wildcard_match(&candidate.name, group))
+    };
+    instances.iter().filter(is_member).cloned().collect()
+}
+
+/// Matches `name` against an EC2 filter pattern, in which `*` is any string and `?` is any character.
+fn wildcard_match(name: &str, pattern: &str) -> bool {
+    let mut rest = pattern.chars();
+    match rest.next() {
+        None => name.is_empty(),
+        Some('*') => {
+            let ends = name.char_indices().map(|(index, _)| index).chain([name.len()]);
+            let mut tails = ends.map(|index| &name[index..]);
+            tails.any(|tail| wildcard_match(tail, rest.as_str()))
+        }
+        Some(expected) => {
+            let mut name = name.chars();
+            let is_match = name
+                .next()
+                .is_some_and(|actual| expected == '?' || actual == expected);
+            is_match && wildcard_match(name.as_str(), rest.as_str())
+        }
+    }
+}
+
+fn region_lost(region: &str, cause: &dyn fmt::Display) -> UpdateError {
+    let message = format!(
+        "{region} supplied servers last time and cannot be queried now: {cause}; nothing was changed. \
+         Restore access, or name the regions to use with --region"
+    );
+    UpdateError::new(UpdateErrorKind::Rejected, message)
+}
+
+fn source_error(error: &SourceError) -> UpdateError {
+    let kind = match error {
+        SourceError::Unreachable { .. }
+        | SourceError::ServerError { .. }
+        | SourceError::Throttled { .. } => UpdateErrorKind::Unreachable,
+        SourceError::Denied { .. } => UpdateErrorKind::Rejected,
+        SourceError::Malformed { .. } => UpdateErrorKind::Failed,
+        SourceError::Unconfigured { .. } => UpdateErrorKind::Invalid,
+    };
+    UpdateError::new(kind, format_args!("{error}; nothing was changed"))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn launch_time_filter_uses_few_values() {
+        let now: Timestamp = "2026-03-01T00:00:30.5Z".parse().unwrap();
+        let values = |seconds| launched_since(now, Duration::from_secs(seconds));
+        let last = values(32);
+        assert_eq!(last.len(), 4, "{last:?}");
+        for value in [
+            "2026-02-28T23:59:58*",
+            "2026-02-28T23:59:59*",
+            "2026-03-01T*",
+            "2026-03-02T*",
+        ] {
+            assert!(last.contains(value), "{last:?}");
+        }
+        // The longest allowed delay stays within EC2's limit on filter values.
+        assert!(values(30 * 24 * 3600 - 86_399).len() <= 200);
+        assert!(values(90).contains("2026-02-28T23:59:*"));
+    }
+
+    #[test]
+    fn group_wildcards_match_like_ec2() {
+        for (name, pattern, expected) in [
+            ("web", "web", true),
+            ("web", "we", false),
+            ("web-1", "web*", true),
+            ("web-1", "web-?", true),
+            ("web-12", "web-?", false),
+            ("a-web-b", "*web*", true),
+            ("", "*", true),
+        ] {
+            assert_eq!(wildcard_match(name, pattern), expected, "{name} {pattern}");
+        }
+    }
+}

@@ -1,0 +1,74 @@
+//! Maps the attributes that haproxy-autoscale templates use to hafleet's template variables.
+
+use super::expression::{Expr, ValueType};
+
+/// An attribute's name in Mako templates, its name in the engine, and its type.
+type Field = (&'static str, &'static str, ValueType);
+
+/// The attributes of an instance (`boto.ec2.instance.Instance`). EC2 DNS names map to IP addresses, so that HAProxy
+/// need not resolve them.
+const INSTANCE_ATTRIBUTES: [Field; 14] = [
+    ("id", "id", ValueType::Text),
+    ("private_dns_name", "private_ip", ValueType::Text),
+    ("private_ip_address", "private_ip", ValueType::Text),
+    ("public_dns_name", "public_ip", ValueType::Text),
+    ("dns_name", "public_ip", ValueType::Text),
+    ("ip_address", "public_ip", ValueType::Text),
+    ("placement", "zone", ValueType::Text),
+    ("region", "region", ValueType::Region),
+    ("vpc_id", "vpc", ValueType::Text),
+    ("tags", "tags", ValueType::Tags),
+    // The names used in native templates are also accepted.
+    ("private_ip", "private_ip", ValueType::Text),
+    ("public_ip", "public_ip", ValueType::Text),
+    ("zone", "zone", ValueType::Text),
+    ("auto_scaling_group", "auto_scaling_group", ValueType::Text),
+];
+
+/// The attributes of `loop`, whose index starts at 0 (Mako, "The Loop Context").
+const LOOP_ATTRIBUTES: [(&str, &str); 6] = [
+    ("index", "loop.index0"),
+    ("reverse_index", "loop.revindex0"),
+    ("first", "loop.first"),
+    ("last", "loop.last"),
+    ("even", "(loop.index0 % 2 == 0)"),
+    ("odd", "(loop.index0 % 2 == 1)"),
+];
+
+/// Translates the attribute access `base.name`.
+pub(super) fn attribute(base: &Expr, name: &str) -> Result<Expr, String> {
+    let Expr { text, kind } = base;
+    match kind {
+        ValueType::Instance => {
+            let entry = INSTANCE_ATTRIBUTES.iter().find(|(candidate, ..)| *candidate == name);
+            let Some((_, field, kind)) = entry else {
+                let supported: Vec<_> = INSTANCE_ATTRIBUTES
+                    .iter()
+                    .map(|(candidate, ..)| *candidate)
+                    .take(10)
+                    .collect();
+                return Err(format!(
+                    "nothing is known of an instance's {name}: there are {}; give the instances a tag that says it, and write instance.tags['…']",
+                    supported.join(", ")
+                ));
+            };
+            Ok(Expr::new(format!("{text}.{field}"), *kind))
+        }
+        ValueType::Region if name == "name" => Ok(Expr::new(text.clone(), ValueType::Text)),
+        ValueType::Loop => match LOOP_ATTRIBUTES.iter().find(|(candidate, _)| *candidate == name) {
+            Some((_, code)) => Ok(Expr::new((*code).to_owned(), ValueType::Other)),
+            None => Err(format!(
+                "nothing is known of loop.{name}: there are index, reverse_index, first, last, even and odd"
+            )),
+        },
+        ValueType::GroupName => Err(format!(
+            "this goes through the names of the security groups, which have no {name}: write `% for instance in instances['GROUP']:`"
+        )),
+        ValueType::Instances => Err(format!(
+            "a list of instances has no {name}: go through it with `% for instance in …:`"
+        )),
+        _ => Err(format!(
+            "nothing is known of .{name} here: values have tags, methods of text such as .replace(), and no others"
+        )),
+    }
+}

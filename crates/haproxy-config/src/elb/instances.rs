@@ -1,0 +1,254 @@
+//! Selects the ELB instances that become servers.
+//!
+//! API clients register instances, so their addresses get the same checks as discovered servers. The spec does not
+//! record who added an instance. An address that a user could have written, such as a loopback address, is therefore
+//! reported but kept. Forbidden addresses are always removed.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::fmt;
+use std::net::{IpAddr, SocketAddr};
+use std::sync::Arc;
+
+use hafleet_model::endpoints::{Endpoint, effective_spec};
+use hafleet_model::spec::load_balancer::{Instance, Listener};
+use hafleet_model::spec::{Backend, LoadBalancer, Server};
+use hafleet_model::{AgentPorts, Endpoints, AddressVerdict, Spec};
+
+use super::expand::expanded;
+
+/// The node's information for checking instance addresses, in addition to the spec and endpoints.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct AddressContext {
+    /// The addresses on which the fleet's agents listen.
+    pub agents: AgentPorts,
+    /// The result of each completed DNS lookup, with `None` for a name that does not resolve.
+    pub names: BTreeMap<String, Option<IpAddr>>,
+}
+
+/// An instance whose address an API client may not register.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct InvalidInstance {
+    /// The load balancer's name.
+    pub balancer: String,
+    /// The instance, as listed in the load balancer.
+    pub instance: String,
+    pub error: InstanceAddressError,
+}
+
+/// The reason why an instance's address is not allowed.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub enum InstanceAddressError {
+    /// The address is always forbidden, for the given reason.
+    Forbidden(String),
+    /// The address is on loopback, and no backend has a server with the same address and port.
+    Loopback(SocketAddr),
+    /// The host name does not resolve.
+    Unresolved,
+}
+
+impl fmt::Display for InvalidInstance {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let Self {
+            balancer,
+            instance,
+            error,
+        } = self;
+        write!(f, "instance {instance} of {balancer}: {error}")
+    }
+}
+
+impl fmt::Display for InstanceAddressError {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Self::Forbidden(reason) => f.write_str(reason),
+            Self::Loopback(address) => write!(
+                f,
+                "{address} is on each load balancer's own machine: give another address, or write a server at this address and port into a backend first"
+            ),
+            Self::Unresolved => f.write_str(
+                "no node finds an address for its name: correct the name, or what DNS says",
+            ),
+        }
+    }
+}
+
+/// Returns the instance host names that nodes must resolve.
+pub fn host_names(spec: &Spec) -> BTreeSet<String> {
+    let expanded_spec = expanded(spec);
+    let listeners = listeners(spec);
+    let backends = expanded_spec.backends.iter();
+    let backends = backends.filter(|backend| listeners.contains_key(&backend.name));
+    let servers = backends.flat_map(|backend| &backend.servers);
+    let named = servers.filter(|server| has_host_name(server));
+    named.map(|server| server.address.clone()).collect()
+}
+
+/// Returns the instances in `spec` whose addresses an API client may not register.
+pub fn invalid_instances(spec: &Spec, endpoints: &Endpoints, context: &AddressContext) -> Vec<InvalidInstance> {
+    if spec.load_balancers.is_empty() || spec.haproxy_cfg.is_some() {
+        return Vec::new();
+    }
+    let effective = with_all_instances(spec, endpoints, None, &context.agents);
+    let (listeners, backend_addresses) = (listeners(spec), server_addresses(spec, endpoints));
+    let mut instances = Vec::new();
+    for backend in &effective.backends {
+        let Some((balancer, _)) = listeners.get(&backend.name) else {
+            continue;
+        };
+        for server in &backend.servers {
+            let Some(error) = address_error(backend, server, context, &backend_addresses) else {
+                continue;
+            };
+            let instance = InvalidInstance {
+                balancer: balancer.name.clone(),
+                instance: server.name.clone(),
+                error,
+            };
+            if !instances.contains(&instance) {
+                instances.push(instance);
+            }
+        }
+    }
+    instances
+}
+
+/// Builds the spec that a node in `zone` renders. Load balancers become frontends and backends, discovered services and
+/// servers are added ([`effective_spec`]), and instances with forbidden addresses are removed.
+pub fn compose(spec: &Spec, endpoints: &Endpoints, zone: Option<&str>, context: &AddressContext) -> Spec {
+    let mut effective = with_all_instances(spec, endpoints, zone, &context.agents);
+    retain_allowed_instances(spec, endpoints, context, &mut effective);
+    effective
+}
+
+/// Builds the same spec as [`compose`], without checking instance addresses.
+fn with_all_instances(spec: &Spec, endpoints: &Endpoints, zone: Option<&str>, agents: &AgentPorts) -> Spec {
+    let mut effective = effective_spec(expanded(spec).into_owned(), endpoints, zone, agents);
+    let listeners = listeners(spec);
+    for backend in &mut effective.backends {
+        if let Some((balancer, listener)) = listeners.get(&backend.name) {
+            sync_instances(backend, balancer, listener.instance_port, endpoints);
+        }
+    }
+    effective
+}
+
+/// Makes the servers of `backend` match the instances of `balancer`. A deregistered instance is removed immediately,
+/// even if discovery still reports it. An instance may also name a server that was discovered for another backend.
+fn sync_instances(backend: &mut Backend, balancer: &LoadBalancer, port: u16, endpoints: &Endpoints) {
+    let discovered = endpoints.for_backend(&backend.name).iter();
+    let excluded = discovered.filter(|endpoint| balancer.excludes(endpoint));
+    let excluded: BTreeSet<_> = excluded.map(|endpoint| endpoint.name.as_str()).collect();
+    backend
+        .servers
+        .retain(|server| !excluded.contains(server.name.as_str()));
+    if balancer.auto_scaling_group.is_none() {
+        let servers = &mut backend.servers;
+        servers.retain(|server| balancer.instances.contains(&server.name));
+    }
+    for instance in &balancer.instances {
+        let Some(Instance::Named(name)) = Instance::parse(instance) else {
+            continue;
+        };
+        if backend.servers.iter().any(|server| server.name == name) {
+            continue;
+        }
+        let mut discovered = endpoints.backends.values().flatten();
+        let discovered = discovered.find(|endpoint| endpoint.name == name);
+        if let Some(endpoint) = discovered.filter(|endpoint| !balancer.excludes(endpoint)) {
+            let endpoint = Endpoint {
+                port,
+                ..endpoint.clone()
+            };
+            let server = endpoint.to_server(&backend.discovered, false);
+            backend.servers.push(Arc::new(server));
+        }
+    }
+}
+
+/// Removes the disallowed instances from `effective`, the expansion of `spec`, and replaces host names with their
+/// addresses.
+fn retain_allowed_instances(spec: &Spec, endpoints: &Endpoints, context: &AddressContext, effective: &mut Spec) {
+    if spec.load_balancers.is_empty() || spec.haproxy_cfg.is_some() {
+        return;
+    }
+    let (listeners, backend_addresses) = (listeners(spec), server_addresses(spec, endpoints));
+    for backend in &mut effective.backends {
+        if !listeners.contains_key(&backend.name) {
+            continue;
+        }
+        let servers = std::mem::take(&mut backend.servers);
+        let admitted = servers.into_iter().filter_map(|server| {
+            match address_error(backend, &server, context, &backend_addresses) {
+                None => {}
+                Some(InstanceAddressError::Loopback(_)) if !has_host_name(&server) => {}
+                Some(_) => return None,
+            }
+            match context.names.get(&server.address) {
+                _ if !has_host_name(&server) => Some(server),
+                Some(Some(address)) => Some(Arc::new(Server {
+                    address: address.to_string(),
+                    ..(*server).clone()
+                })),
+                // The DNS lookup has not completed yet.
+                _ => None,
+            }
+        });
+        backend.servers = admitted.collect();
+    }
+}
+
+/// Returns the listeners, keyed by the name of their backend.
+fn listeners(spec: &Spec) -> BTreeMap<String, (&LoadBalancer, &Listener)> {
+    let balancers = spec.load_balancers.iter();
+    let listeners = balancers.flat_map(|balancer| {
+        let listeners = balancer.listeners.iter();
+        listeners.map(move |listener| (balancer.backend_name(listener.port), (balancer, listener)))
+    });
+    listeners.collect()
+}
+
+/// Returns the addresses of the static and discovered servers of the spec's own backends.
+fn server_addresses(spec: &Spec, endpoints: &Endpoints) -> BTreeSet<SocketAddr> {
+    let configured = spec.backends.iter().flat_map(|backend| &backend.servers);
+    let configured =
+        configured.filter_map(|server| Some(SocketAddr::new(server.address.parse().ok()?, server.port)));
+    let discovered = spec.backends.iter();
+    let discovered = discovered.flat_map(|backend| endpoints.for_backend(&backend.name));
+    configured.chain(discovered.map(Endpoint::socket_addr)).collect()
+}
+
+/// Returns whether `server` has a host name instead of an IP address or Unix socket.
+fn has_host_name(server: &Server) -> bool {
+    server.address.parse::<IpAddr>().is_err() && server.socket().is_none()
+}
+
+/// Checks the address of `server`, with both its traffic port and its health check port.
+fn address_error(
+    backend: &Backend,
+    server: &Server,
+    context: &AddressContext,
+    backend_addresses: &BTreeSet<SocketAddr>,
+) -> Option<InstanceAddressError> {
+    let address = match server.address.parse() {
+        Ok(address) => address,
+        Err(_) => match context.names.get(&server.address)? {
+            Some(address) => *address,
+            None => return Some(InstanceAddressError::Unresolved),
+        },
+    };
+    let check_port = backend.health_check.as_ref().and_then(|check_port| check_port.port);
+    let mut loopback = None;
+    for port in [server.port].into_iter().chain(check_port) {
+        let socket_address = SocketAddr::new(address, port);
+        match context.agents.check(socket_address) {
+            AddressVerdict::Forbidden(reason) => return Some(InstanceAddressError::Forbidden(reason)),
+            AddressVerdict::Loopback if !backend_addresses.contains(&socket_address) => loopback = Some(socket_address),
+            AddressVerdict::Loopback | AddressVerdict::Allowed => {}
+        }
+    }
+    loopback.map(InstanceAddressError::Loopback)
+}
+
+#[cfg(test)]
+#[path = "instances_tests.rs"]
+mod tests;

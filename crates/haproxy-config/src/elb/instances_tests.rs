@@ -1,0 +1,162 @@
+use hafleet_model::spec::load;
+
+use super::*;
+
+const SPEC: &str = "
+version: 1
+backends:
+  - {name: app, servers: [{name: web1, address: 127.0.0.21, port: 9000}, {name: web2, address: 192.0.2.11, port: 80}]}
+load_balancers:
+  - name: shop
+    listeners: [{port: 80, instance_port: PORT}]
+    instances: ['INSTANCE']
+";
+
+fn spec(instance: &str, port: u16) -> Spec {
+    let text = SPEC.replace("PORT", &port.to_string());
+    load(&text.replace("INSTANCE", instance)).unwrap().spec
+}
+
+fn address_context() -> AddressContext {
+    let agent = ("lb1".parse().unwrap(), "192.0.2.11:6666".parse().unwrap());
+    let names = [
+        ("app.example.com", Some([192, 0, 2, 7])),
+        ("lb1.example.com", Some([192, 0, 2, 11])),
+        ("here.example.com", Some([127, 0, 0, 1])),
+        ("127.1", Some([127, 0, 0, 1])),
+        ("nobody.example.com", None),
+    ];
+    let names = names.map(|(name, address)| (name.to_owned(), address.map(IpAddr::from)));
+    AddressContext {
+        agents: [agent].into_iter().collect(),
+        names: names.into(),
+    }
+}
+
+/// Returns the instance's rendered address and its error message, which is empty if the instance is valid.
+fn compose_instance(instance: &str, port: u16) -> (Option<String>, String) {
+    let (spec, endpoints) = (spec(instance, port), Endpoints::default());
+    let effective = compose(&spec, &endpoints, None, &address_context());
+    let server = effective.backends.last().unwrap().servers.first();
+    let errors = invalid_instances(&spec, &endpoints, &address_context());
+    (
+        server.map(|server| server.address.clone()),
+        errors.first().map(ToString::to_string).unwrap_or_default(),
+    )
+}
+
+#[test]
+fn application_addresses_are_allowed() {
+    let allowed = |address: &str| (Some(address.to_owned()), String::new());
+    assert_eq!(compose_instance("192.0.2.7", 6666), allowed("192.0.2.7"));
+    assert_eq!(compose_instance("192.0.2.11", 8080), allowed("192.0.2.11"));
+    assert_eq!(compose_instance("app.example.com", 80), allowed("192.0.2.7"));
+    // Loopback is allowed if a backend has a server with the same address and port.
+    assert_eq!(compose_instance("127.0.0.21", 9000), allowed("127.0.0.21"));
+    assert_eq!(compose_instance("web1", 9000), allowed("127.0.0.21"));
+}
+
+#[test]
+fn agent_ports_are_forbidden() {
+    for instance in [
+        "127.0.0.11",
+        "192.0.2.11",
+        "web2",
+        "lb1.example.com",
+        "here.example.com",
+        "127.1",
+    ] {
+        let (address, error) = compose_instance(instance, 6666);
+        assert_eq!(address, None, "{instance}");
+        assert!(error.contains("an agent port of lb1"), "{error}");
+        assert!(
+            error.starts_with(&format!("instance {instance} of shop")),
+            "{error}"
+        );
+    }
+}
+
+#[test]
+fn health_check_port_is_validated() {
+    let error = |instance: &str, port: u16, target: &str| {
+        let mut checked = spec(instance, port);
+        let mut check = checked.load_balancers[0].effective_health_check();
+        check.target = target.to_owned();
+        checked.load_balancers[0].health_check = Some(check);
+        let errors = invalid_instances(&checked, &Endpoints::default(), &address_context());
+        errors.first().map(ToString::to_string).unwrap_or_default()
+    };
+    assert_eq!(error("192.0.2.11", 80, "HTTP:81/"), "");
+    assert_eq!(error("web1", 9000, "HTTP:9000/"), "");
+    assert!(error("192.0.2.11", 80, "HTTP:6666/").contains("192.0.2.11:6666"));
+    assert!(error("web1", 9000, "HTTP:2375/").contains("127.0.0.21:2375"));
+}
+
+#[test]
+fn literal_loopback_is_kept_but_resolved_loopback_is_removed() {
+    let (address, error) = compose_instance("127.0.0.5", 8080);
+    assert_eq!(address.as_deref(), Some("127.0.0.5"));
+    assert!(error.contains("127.0.0.5:8080 is on each"), "{error}");
+    // The port differs from that of the backend's server.
+    assert!(compose_instance("web1", 8080).1.contains("127.0.0.21:8080"));
+    for (name, expected) in [
+        ("here.example.com", "127.0.0.1:8080 is on each"),
+        ("127.1", "127.0.0.1:8080 is on each"),
+        ("nobody.example.com", "finds an address"),
+    ] {
+        let (address, error) = compose_instance(name, 8080);
+        assert!(address.is_none() && error.contains(expected), "{error}");
+    }
+}
+
+#[test]
+fn discovered_server_is_checked_at_its_current_address() {
+    let endpoint = Endpoint {
+        name: "web3".into(),
+        address: [192, 0, 2, 11].into(),
+        port: 80,
+        weight: 100,
+        zone: None,
+        source: "etcd /x".into(),
+    };
+    let endpoints = Endpoints {
+        backends: [("app".to_owned(), vec![endpoint])].into(),
+        ..Endpoints::default()
+    };
+    let effective = compose(&spec("web3", 6666), &endpoints, None, &address_context());
+    assert!(effective.backends.last().unwrap().servers.is_empty());
+    assert_eq!(host_names(&spec("web3", 80)), BTreeSet::new());
+    assert_eq!(
+        host_names(&spec("a.example", 80)),
+        ["a.example".to_owned()].into()
+    );
+}
+
+#[test]
+fn excluded_instances_are_removed() {
+    let text = "version: 1\nload_balancers:\n- {name: shop, listeners: [{port: 80, instance_port: 80}], auto_scaling_group: web, \
+                except_instances: [i-1], except_zones: [b], except_subnets: [subnet-1]}\n";
+    let spec = load(text).unwrap().spec;
+    let discovered = [
+        ("i-1", "a", 7),
+        ("i-2", "a", 7),
+        ("i-3", "b", 7),
+        ("i-4", "a", 0),
+    ];
+    let servers = discovered.map(|(name, zone, weight)| Endpoint {
+        name: name.into(),
+        address: [192, 0, 2, 1].into(),
+        port: 8080,
+        weight,
+        zone: Some(zone.into()),
+        source: String::new(),
+    });
+    let endpoints = Endpoints {
+        backends: [("elb-shop-80".to_owned(), servers.into())].into(),
+        ..Endpoints::default()
+    };
+    let effective = compose(&spec, &endpoints, None, &AddressContext::default());
+    let servers = effective.backends[0].servers.iter();
+    let names: Vec<_> = servers.map(|server| server.name.as_str()).collect();
+    assert_eq!(names, ["i-2"]);
+}

@@ -1,0 +1,138 @@
+//! Converts the `global` and `defaults` sections.
+
+use std::collections::BTreeSet;
+
+use serde_json::{Map, Value, json};
+
+use super::raw::RawLines;
+use super::server::parse_duration;
+use super::{as_strs, split_literal};
+
+/// The timeouts that have a spec field.
+const TIMEOUTS: [&str; 8] = [
+    "connect",
+    "client",
+    "server",
+    "http-request",
+    "http-keep-alive",
+    "queue",
+    "tunnel",
+    "check",
+];
+
+/// The options that hafleet enables for all proxies.
+const DEFAULT_OPTIONS: [&str; 2] = ["redispatch", "dontlognull"];
+
+/// Converts the lines of the `global` sections.
+pub(super) fn convert_global<'t>(lines: impl Iterator<Item = &'t str>) -> Map<String, Value> {
+    let (mut fields, mut raw) = (Map::new(), RawLines::default());
+    for line in lines {
+        let words = split_literal(line);
+        let field = match as_strs(&words).as_slice() {
+            ["maxconn", number] => number
+                .parse()
+                .ok()
+                .map(|number: u32| ("maxconn", json!(number))),
+            ["nbthread", number] => number
+                .parse()
+                .ok()
+                .map(|number: u16| ("threads", json!(number))),
+            ["user", name] => Some(("user", json!(name))),
+            ["group", name] => Some(("group", json!(name))),
+            ["hard-stop-after", span] => parse_duration(span, 1).map(|span| ("hard_stop_after", json!(span))),
+            ["close-spread-time", span] => {
+                parse_duration(span, 1).map(|span| ("close_spread_time", json!(span)))
+            }
+            _ => None,
+        };
+        match field.filter(|(name, _)| !fields.contains_key(*name)) {
+            Some((name, value)) => {
+                fields.insert(name.into(), value);
+                raw.discard_comments();
+            }
+            None => raw.keep(line),
+        }
+    }
+    // The original has no limit, so the spec's default must not close connections.
+    let limit = fields.entry("hard_stop_after");
+    limit.or_insert_with(|| json!("0s"));
+    raw.insert_into(&mut fields);
+    fields
+}
+
+/// Facts about the rest of the configuration that affect how `defaults` is converted.
+#[derive(Debug, Default)]
+pub(super) struct DefaultsContext {
+    /// The timeouts that some proxy leaves unset.
+    pub(super) unset_timeouts: BTreeSet<&'static str>,
+    /// Whether raw sections or raw servers inherit from `defaults`.
+    pub(super) has_raw_dependents: bool,
+    /// Whether `global` has a log target.
+    pub(super) has_global_log: bool,
+}
+
+/// Converts the lines of the `defaults` section. hafleet's own defaults are overridden where they would change
+/// behaviour.
+pub(super) fn convert_defaults<'t>(
+    lines: impl Iterator<Item = &'t str>,
+    context: &DefaultsContext,
+) -> Map<String, Value> {
+    let (mut fields, mut raw, mut timeouts) = (Map::new(), RawLines::default(), Map::new());
+    let mut unset_options: Vec<_> = DEFAULT_OPTIONS.to_vec();
+    let (mut mode, mut has_log_line) = ("tcp".to_owned(), false);
+    for line in lines {
+        let words = split_literal(line);
+        match as_strs(&words).as_slice() {
+            ["mode", word] => mode = (*word).to_owned(),
+            ["maxconn", number] if try_set_maxconn(number, &mut fields) => {}
+            ["timeout", name, span] if try_set_timeout(name, span, &mut timeouts) => {}
+            ["option", name] if DEFAULT_OPTIONS.contains(name) => unset_options.retain(|option| option != name),
+            ["option", "idle-close-on-response"] => {}
+            ["default-server", ..] if !context.has_raw_dependents => {}
+            words => {
+                if let ["option", name, ..] | ["no", "option", name, ..] = words {
+                    unset_options.retain(|option| option != name);
+                }
+                has_log_line |= matches!(words, ["log", ..] | ["no", "log", ..]);
+                raw.keep(line);
+                continue;
+            }
+        }
+        raw.discard_comments();
+    }
+    for option in unset_options {
+        raw.add(format!("no option {option}"));
+    }
+    if context.has_global_log && !has_log_line {
+        raw.add("no log".to_owned());
+    }
+    if mode != "http" && context.has_raw_dependents {
+        raw.add(format!("mode {mode}"));
+    }
+    for name in &context.unset_timeouts {
+        timeouts.insert((*name).into(), json!("0s"));
+    }
+    if !timeouts.is_empty() {
+        fields.insert("timeouts".into(), Value::Object(timeouts));
+    }
+    raw.insert_into(&mut fields);
+    fields
+}
+
+/// Sets the `maxconn` field, and returns whether `number` is valid.
+pub(super) fn try_set_maxconn(number: &str, fields: &mut Map<String, Value>) -> bool {
+    let number = number.parse::<u32>();
+    if let Ok(number) = number {
+        fields.insert("maxconn".into(), json!(number));
+    }
+    number.is_ok()
+}
+
+/// Sets a timeout field, and returns whether the field exists and `span` is valid.
+pub(super) fn try_set_timeout(name: &str, span: &str, timeouts: &mut Map<String, Value>) -> bool {
+    let span = parse_duration(span, 1).filter(|_| TIMEOUTS.contains(&name));
+    if let Some(span) = span {
+        timeouts.insert(name.replace('-', "_"), json!(span));
+    }
+    span.is_some()
+}

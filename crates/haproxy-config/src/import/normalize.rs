@@ -1,0 +1,252 @@
+//! Normalises a configuration, so that two texts with the same behaviour compare equal.
+//!
+//! Inherited settings are expanded, durations use one unit, and the implicit options of servers and binds are made
+//! explicit. Lines that hafleet adds to every configuration and that do not affect clients are ignored
+//! (`docs/src/spec.md`, "Import").
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use super::bind::ParsedBind;
+use super::http_check::HttpCheck;
+use super::server::{ParsedServer, parse_duration};
+use super::{SectionName, TlsContext, depends_on_server_order, is_consistent, as_strs, split_literal};
+use crate::render::is_blocklist_line;
+use crate::text::{Inheritance, Section, sections};
+
+/// The leading words of the lines that hafleet adds.
+const GENERATED_LINES: [&[&str]; 3] = [
+    &["option", "idle-close-on-response"],
+    &["no", "option", "idle-close-on-response"],
+    &["load-server-state-from-file"],
+];
+
+/// The normalised sections of a configuration, by kind and name.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(super) struct NormalizedConfig(BTreeMap<SectionName, NormalizedSection>);
+
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+struct NormalizedSection {
+    /// The settings whose last occurrence wins, by keyword.
+    settings: BTreeMap<String, String>,
+    binds: Vec<ParsedBind>,
+    servers: Vec<ParsedServer>,
+    default_server: Vec<String>,
+    check: HttpCheck,
+    /// All other lines, in order.
+    rest: Vec<Vec<String>>,
+}
+
+impl NormalizedConfig {
+    pub(super) fn parse(text: &str, tls: &TlsContext<'_>) -> Self {
+        let mut proxies: BTreeMap<_, NormalizedSection> = BTreeMap::new();
+        let mut inheritance = Inheritance::<NormalizedSection>::default();
+        for section in sections(text) {
+            let kind = section.kind();
+            let is_proxy = ["defaults", "frontend", "backend", "listen"].contains(&kind);
+            let mut proxy = if is_proxy {
+                inheritance.inherited_by(&section)
+            } else {
+                NormalizedSection::default()
+            };
+            for (_, line) in &section.lines {
+                proxy.apply_line(&split_literal(line));
+            }
+            inheritance.record(&section, &proxy);
+            if kind == "defaults" {
+                continue;
+            }
+            proxy.normalize(&section, tls);
+            let name = SectionName::from(&section);
+            match proxies.get_mut(&name) {
+                // Repeated sections such as `global` are merged.
+                Some(existing) => existing.merge(proxy),
+                None => {
+                    proxies.insert(name, proxy);
+                }
+            }
+        }
+        proxies.retain(|_, proxy| *proxy != NormalizedSection::default());
+        Self(proxies)
+    }
+
+    /// Returns the sections that differ, each with a description of its first difference.
+    pub(super) fn differences(&self, other: &Self) -> Vec<(SectionName, String)> {
+        let names: BTreeSet<_> = self.0.keys().chain(other.0.keys()).collect();
+        let empty = NormalizedSection::default();
+        let differing = names.into_iter().filter_map(|name| {
+            let section_in = |config: &Self| config.0.get(name).unwrap_or(&empty).clone();
+            let setting = section_in(self).difference(&section_in(other))?;
+            let reason = format!(
+                "converting {setting} to fields would change the behaviour for clients"
+            );
+            Some((name.clone(), reason))
+        });
+        differing.collect()
+    }
+}
+
+impl NormalizedSection {
+    fn apply_line(&mut self, words: &[String]) {
+        let plain = as_strs(words);
+        if plain.is_empty() || GENERATED_LINES.iter().any(|added| plain.starts_with(added)) {
+            return;
+        }
+        if is_blocklist_line(&plain.join(" ")) {
+            return;
+        }
+        if self.check.apply_line(words).is_some()
+            && matches!(plain[..], ["option", "httpchk", ..] | ["http-check", ..])
+        {
+            return;
+        }
+        match plain.as_slice() {
+            ["no", "option", name, ..] => {
+                self.settings.remove(&format!("option {name}"));
+            }
+            ["no", "log", ..] => self.rest.retain(|line| line[0] != "log"),
+            ["option", name, values @ ..] => self.set(&format!("option {name}"), values.join(" ")),
+            [name @ .., span] if takes_duration(name) => {
+                let span =
+                    parse_duration(span, 1).map_or_else(|| (*span).to_owned(), |span| span.to_string());
+                self.set(&name.join(" "), span);
+            }
+            ["cookie", name, options @ ..] => {
+                let mut options = options.to_vec();
+                options.sort_unstable();
+                self.set("cookie", format!("{name} {}", options.join(" ")));
+            }
+            [
+                "mode" | "balance" | "maxconn" | "nbthread" | "user" | "group" | "default_backend",
+                values @ ..,
+            ] => {
+                self.set(plain[0], values.join(" "));
+            }
+            ["bind", ..] => self.binds.push(ParsedBind::new(&words[1..])),
+            ["default-server", ..] => self.default_server.extend(words[1..].iter().cloned()),
+            ["server", ..] => match ParsedServer::new(&self.default_server, &words[1..]) {
+                Some(server) => self.servers.push(server),
+                None => self.rest.push(words.to_vec()),
+            },
+            _ => self.rest.push(words.to_vec()),
+        }
+    }
+
+    /// Describes the first difference between the two sections.
+    fn difference(&self, other: &Self) -> Option<String> {
+        if self == other {
+            return None;
+        }
+        let names = self.settings.keys().chain(other.settings.keys());
+        let mut names = names.filter(|name| self.settings.get(*name) != other.settings.get(*name));
+        if let Some(name) = names.next() {
+            return Some(format!("`{name}`"));
+        }
+        let rest = self.rest.iter().filter(|line| !other.rest.contains(line));
+        let mut rest = rest.chain(other.rest.iter().filter(|line| !self.rest.contains(line)));
+        Some(match rest.next() {
+            Some(line) => format!("`{}`", line.join(" ")),
+            None if self.binds != other.binds => "the binds".to_owned(),
+            None if self.servers != other.servers => "the servers".to_owned(),
+            None if self.check != other.check => "the health check".to_owned(),
+            None => "the order of the lines".to_owned(),
+        })
+    }
+
+    fn set(&mut self, name: &str, value: String) {
+        self.settings.insert(name.to_owned(), value);
+    }
+
+    fn merge(&mut self, other: Self) {
+        self.settings.extend(other.settings);
+        self.rest.extend(other.rest);
+        self.binds.extend(other.binds);
+        self.servers.extend(other.servers);
+    }
+
+    /// Makes defaults explicit, and removes settings that have no effect in this kind of section.
+    fn normalize(&mut self, section: &Section<'_>, tls: &TlsContext<'_>) {
+        let (kind, settings) = (section.kind(), &mut self.settings);
+        self.default_server.clear();
+        let has_clients = ["frontend", "listen"].contains(&kind);
+        let has_servers = ["backend", "listen"].contains(&kind);
+        if has_clients || has_servers {
+            settings
+                .entry("mode".into())
+                .or_insert_with(|| "tcp".into());
+        }
+        settings.retain(|name, value| {
+            let is_for_clients =
+                ["maxconn", "timeout client", "default_backend"].contains(&name.as_str());
+            let is_for_servers =
+                ["balance", "cookie", "timeout connect", "timeout server"].contains(&name.as_str());
+            let is_disabled_timeout = name.starts_with("timeout ") && value == "0ms";
+            let is_global = !has_clients && !has_servers;
+            is_global && !(name == "hard-stop-after" && value == "0ms")
+                || !is_disabled_timeout && (has_clients || !is_for_clients) && (has_servers || !is_for_servers)
+        });
+        if has_servers {
+            settings
+                .entry("balance".into())
+                .or_insert_with(|| "roundrobin".into());
+        }
+        if !has_servers || !self.check.is_enabled {
+            self.check = HttpCheck::default();
+        }
+        self.check.has_send_rule = false;
+        let binds = std::mem::take(&mut self.binds);
+        self.binds = binds.into_iter().map(|bind| bind.normalized(tls)).collect();
+        self.merge_binds();
+        self.normalize_weights();
+        let balance = self.settings.get("balance");
+        if !balance.is_some_and(|balance| depends_on_server_order(balance)) {
+            // Backups keep their order, because HAProxy uses the first healthy one.
+            let name = |server: &ParsedServer| (!server.is_backup()).then(|| server.name.clone());
+            self.servers.sort_by_cached_key(name);
+        }
+    }
+
+    /// Merges binds with equal options, so that their distribution over lines does not matter.
+    fn merge_binds(&mut self) {
+        let mut merged: Vec<ParsedBind> = Vec::new();
+        for bind in self.binds.drain(..) {
+            match merged
+                .iter_mut()
+                .find(|other| other.options == bind.options)
+            {
+                Some(other) => other.endpoints.extend(bind.endpoints),
+                None => merged.push(bind),
+            }
+        }
+        merged.sort_by(|a, b| a.options.cmp(&b.options));
+        self.binds = merged;
+    }
+
+    /// Divides weights by their greatest common divisor, because only their ratio matters. Consistent hashing is the
+    /// exception: there a weight sets the number of points on the ring.
+    fn normalize_weights(&mut self) {
+        if self.rest.iter().any(|words| is_consistent(words)) {
+            return;
+        }
+        fn gcd(a: u64, b: u64) -> u64 {
+            if b == 0 { a } else { gcd(b, a % b) }
+        }
+        let common = self
+            .servers
+            .iter()
+            .map(ParsedServer::weight)
+            .fold(0, gcd)
+            .max(1);
+        for server in &mut self.servers {
+            let weight = server.weight() / common;
+            server.options.insert("weight".into(), weight.to_string());
+        }
+    }
+}
+
+/// Returns whether the directive `words` takes a duration.
+fn takes_duration(words: &[&str]) -> bool {
+    matches!(
+        words,
+        ["timeout", _] | ["hard-stop-after" | "close-spread-time"]
+    )
+}

@@ -1,0 +1,115 @@
+//! Auxiliary files that are generated with the configuration.
+//!
+//! Long certificate lists need a file, because a line has at most 64 words and each certificate takes two. Error pages
+//! need one because a line cannot contain newlines.
+
+use std::ffi::OsStr;
+use std::path::Path;
+
+use hafleet_model::Digest;
+use hafleet_model::spec::ErrorPages;
+
+use super::lines::Lines;
+use super::routes::RenderedMap;
+
+/// The most certificates that are written on a `bind` line. More go into a crt-list.
+pub(super) const MAX_INLINE_CERTIFICATES: usize = 16;
+const CRT_LIST_SUFFIX: &str = ".crt-list";
+
+/// Collects the outputs of rendering other than the configuration text.
+#[derive(Debug, Default)]
+pub(super) struct AuxFiles {
+    /// The maps for routes, CIDR lists and numbers.
+    pub(super) maps: Vec<RenderedMap>,
+    /// Error pages and crt-lists.
+    pub(super) files: Vec<AuxFile>,
+    /// The crt-lists that can be updated at runtime.
+    pub(super) certificate_lists: Vec<CertificateList>,
+    /// The frontends that count requests from blocked clients.
+    pub(super) block_counting_frontends: Vec<String>,
+}
+
+/// A bind's crt-list that can be updated at runtime. It holds only fleet certificates, and its first entry cannot
+/// change without a reload.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct CertificateList {
+    /// `FRONTEND.INDEX`, where `INDEX` is the position of the bind.
+    pub name: String,
+    /// The certificate paths, in order.
+    pub files: Vec<String>,
+}
+
+impl CertificateList {
+    /// Returns whether `path` names a generated crt-list.
+    pub fn is_crt_list(path: &Path) -> bool {
+        let file = path.file_name().and_then(OsStr::to_str);
+        file.is_some_and(|file| file.ends_with(CRT_LIST_SUFFIX))
+    }
+
+    /// Returns whether `path` names any version of this crt-list.
+    pub fn matches_path(&self, path: &Path) -> bool {
+        let file = path.file_name().and_then(OsStr::to_str);
+        let stem = file.and_then(|file| file.strip_suffix(CRT_LIST_SUFFIX)?.rsplit_once('-'));
+        stem.is_some_and(|(name, _)| name == self.name)
+    }
+}
+
+/// A generated file that HAProxy reads at startup.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(super) struct AuxFile {
+    /// The name includes a digest of the content, so new content also changes the configuration.
+    pub file_name: String,
+    pub text: String,
+}
+
+impl AuxFile {
+    fn new(name: &str, suffix: &str, text: String) -> Self {
+        let digest = Digest::of(text.as_bytes()).to_string();
+        Self {
+            file_name: format!("{name}-{}{suffix}", &digest[..16]),
+            text,
+        }
+    }
+
+    /// Creates the error page of proxy `name` for `status`.
+    pub(super) fn page(name: &str, status: &str, page: &str) -> Self {
+        Self::new(&format!("{name}.{status}"), ".html", page.to_owned())
+    }
+
+    /// Creates the crt-list for the bind `name`, with one path per line. The first certificate is the default for
+    /// clients without SNI (Configuration Manual, section 5.1, `crt-list`).
+    ///
+    /// # Errors
+    /// Returns the first path with a character that a crt-list cannot contain.
+    pub(super) fn crt_list(name: &str, files: &[String]) -> Result<Self, String> {
+        let is_special = |c: char| c.is_whitespace() || c.is_control() || "[]#\\".contains(c);
+        if let Some(file) = files.iter().find(|file| file.contains(is_special)) {
+            return Err(file.clone());
+        }
+        let text: String = files.iter().map(|file| format!("{file}\n")).collect();
+        Ok(Self::new(name, CRT_LIST_SUFFIX, text))
+    }
+}
+
+/// Writes the `http-error` lines that replace HAProxy's built-in error pages for proxy `name`.
+pub(super) fn write_error_pages(
+    lines: &mut Lines,
+    path: &str,
+    name: &str,
+    pages: &ErrorPages,
+    aux_files: &mut AuxFiles,
+) {
+    for (status, page) in &pages.0 {
+        let origin = format!("{path}.error_pages.{status}");
+        let page = AuxFile::page(name, status, page);
+        lines
+            .line(&origin, "http-error status")
+            .word(status)
+            .literal("content-type 'text/html; charset=utf-8' file")
+            .aux_file(&page.file_name)
+            .end();
+        if !aux_files.files.contains(&page) {
+            aux_files.files.push(page);
+        }
+    }
+}

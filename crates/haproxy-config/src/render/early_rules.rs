@@ -1,0 +1,182 @@
+//! Frontend rules that run before the user's rules: ACME challenge responses and the blocklist.
+//!
+//! The blocklist is a map that is updated at runtime. Its content is not part of the rendered configuration.
+
+use hafleet_model::spec::{Frontend, Mode};
+
+use super::acme;
+use super::lines::Lines;
+use crate::text::plain_words;
+
+/// The file name of the blocklist map, in which each CIDR maps to itself. The file exists in the maps directory even if
+/// no line references it.
+pub const BLOCKLIST_MAP: &str = "blocks.map";
+
+/// Builds a line that looks up the client in the blocklist.
+macro_rules! looked_up {
+    ($before:literal, $after:literal) => {
+        concat!(
+            $before,
+            " \"src,map_ip('${HAFLEET_MAPS}/blocks.map')\"",
+            $after
+        )
+    };
+}
+
+/// The rule that rejects blocked clients, for mode http and for mode tcp. Users add it to frontends that they write
+/// themselves.
+pub const BLOCKLIST_DENY_RULES: [&str; 2] = [
+    looked_up!("http-request deny if {", " -m found }"),
+    looked_up!("tcp-request session reject if {", " -m found }"),
+];
+
+/// The stick table in which a frontend counts rejected requests and connections per blocked CIDR.
+const COUNTER_TABLE: &str = "stick-table type string len 64 size 10k expire 24d store conn_cnt";
+
+/// The tracking rules of each sticky counter, for mode http and for mode tcp. The first counter that no raw line uses
+/// is chosen.
+const TRACKING_RULES: [(&str, [&str; 2]); 3] = [
+    (
+        "sc2",
+        [
+            looked_up!("http-request track-sc2", ""),
+            looked_up!("tcp-request session track-sc2", ""),
+        ],
+    ),
+    (
+        "sc1",
+        [
+            looked_up!("http-request track-sc1", ""),
+            looked_up!("tcp-request session track-sc1", ""),
+        ],
+    ),
+    (
+        "sc0",
+        [
+            looked_up!("http-request track-sc0", ""),
+            looked_up!("tcp-request session track-sc0", ""),
+        ],
+    ),
+];
+
+/// Returns whether `line` implements the blocklist, and therefore does not affect other clients.
+pub(crate) fn is_blocklist_line(line: &str) -> bool {
+    let line = line.trim();
+    line == COUNTER_TABLE || line.contains("/blocks.map')")
+}
+
+/// Writes the `raw` lines of `frontend`, inserting the early rules before the first raw rule. Lines before that point
+/// either do not decide on requests, or HAProxy evaluates them earlier anyway and would warn if they came later.
+///
+/// Returns whether the frontend counts blocked requests.
+pub(super) fn write_with_raw_lines(
+    lines: &mut Lines,
+    path: &str,
+    frontend: &Frontend,
+    serves_acme_challenges: bool,
+) -> bool {
+    let raw = &frontend.raw;
+    let mentions = |word: &str| raw.iter().any(|text| text.contains(word));
+    let tracking = TRACKING_RULES.iter().find(|(counter, _)| !mentions(counter));
+    let tracking = tracking.filter(|_| !mentions("stick-table"));
+    if tracking.is_some() {
+        lines.line(path, COUNTER_TABLE).end();
+    }
+    let mut rules = Vec::new();
+    if serves_acme_challenges && frontend.mode == Mode::Http {
+        rules.extend(acme::ACME_CHALLENGE_RULES);
+    }
+    let mode_index = usize::from(frontend.mode == Mode::Tcp);
+    rules.extend(tracking.map(|(_, by_mode)| by_mode[mode_index]));
+    rules.push(BLOCKLIST_DENY_RULES[mode_index]);
+    let write_early_rules = |lines: &mut Lines| {
+        for rule in &rules {
+            lines.line(path, rule).end();
+        }
+    };
+    let first = first_rule(raw, frontend.mode);
+    for (index, text) in raw.iter().enumerate() {
+        let origin = format!("{path}.raw[{index}]");
+        match first {
+            Some((entry, offset)) if entry == index => {
+                let (before, after) = text.split_at(offset);
+                lines.verbatim(&origin, "    ", before);
+                write_early_rules(lines);
+                lines.verbatim(&origin, "    ", after);
+            }
+            _ => lines.verbatim(&origin, "    ", text),
+        }
+    }
+    if first.is_none() {
+        write_early_rules(lines);
+    }
+    tracking.is_some()
+}
+
+/// Returns the entry index and byte offset of the first rule in `raw`, or of the outermost `.if` around it.
+fn first_rule(raw: &[String], mode: Mode) -> Option<(usize, usize)> {
+    let (mut depth, mut outermost) = (0_usize, None);
+    for (index, text) in raw.iter().enumerate() {
+        let mut offset = 0;
+        for line in text.split_inclusive('\n') {
+            let position = (index, offset);
+            offset += line.len();
+            match (plain_words(line).as_slice(), mode) {
+                ([".if", ..], _) => {
+                    outermost = outermost.filter(|_| depth > 0).or(Some(position));
+                    depth += 1;
+                }
+                ([".endif", ..], _) => depth = depth.saturating_sub(1),
+                (["http-request" | "redirect" | "use_backend", ..], _)
+                | (["tcp-request", "session" | "content", ..], Mode::Tcp) => {
+                    return outermost.filter(|_| depth > 0).or(Some(position));
+                }
+                _ => {}
+            }
+        }
+    }
+    None
+}
+
+#[cfg(test)]
+mod tests {
+    use super::super::prelude::MAPS_DIR_VAR;
+    use super::*;
+
+    #[test]
+    fn rules_reference_the_blocklist_map() {
+        let file = format!("${{{MAPS_DIR_VAR}}}/{BLOCKLIST_MAP}");
+        let tracking = TRACKING_RULES.iter().flat_map(|(_, lines)| lines);
+        for line in tracking.chain(&BLOCKLIST_DENY_RULES) {
+            assert!(line.contains(&file) && is_blocklist_line(line), "{line}");
+        }
+    }
+
+    #[test]
+    fn early_rules_precede_the_first_raw_rule() {
+        let from_first_rule = |raw: &[&str], mode| {
+            let raw: Vec<_> = raw.iter().map(ToString::to_string).collect();
+            let (index, offset) = first_rule(&raw, mode)?;
+            Some(raw[index][offset..].to_owned())
+        };
+        let in_http = |raw: &[&str]| from_first_rule(raw, Mode::Http);
+        assert_eq!(
+            in_http(&["acl a src 192.0.2.1", "tcp-request content accept"]),
+            None
+        );
+        let mixed = [
+            "acl a src 192.0.2.1\n  tcp-request content reject if a\n  redirect prefix /x\nacl b always_true",
+        ];
+        let rest = "  redirect prefix /x\nacl b always_true";
+        assert_eq!(in_http(&mixed).as_deref(), Some(rest));
+        let conditional = [
+            ".if defined(A)\noption httplog\n.endif\n.if defined(B)\n.if defined(C)",
+            "http-request deny\n.endif\n.endif",
+        ];
+        let rest = ".if defined(B)\n.if defined(C)";
+        assert_eq!(in_http(&conditional).as_deref(), Some(rest));
+        let connections = ["tcp-request connection accept\ntcp-request content accept"];
+        let rest = "tcp-request content accept";
+        assert_eq!(from_first_rule(&connections, Mode::Tcp).as_deref(), Some(rest));
+    }
+}

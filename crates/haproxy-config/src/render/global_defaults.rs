@@ -1,0 +1,114 @@
+//! Renders the `global` and `defaults` sections from the spec's settings and hafleet's defaults.
+
+use hafleet_model::spec::{Defaults, Global, TimeSpan, Timeouts};
+
+use super::lines::{Lines, Mark};
+use crate::text::plain_words;
+
+/// The default time that an old process has to finish its connections.
+pub(super) const HARD_STOP_AFTER: TimeSpan = TimeSpan::from_secs(600);
+
+/// Writes the `global` section (Configuration Manual, section 3). With `needs_bind_capability`, HAProxy can still bind
+/// ports below 1024 after dropping root.
+pub(super) fn write_global(lines: &mut Lines, global: &Global, needs_bind_capability: bool) {
+    lines.section("global", "global").end();
+    if let Some(maxconn) = global.maxconn {
+        lines.line("global.maxconn", "maxconn").word(maxconn).end();
+    }
+    if let Some(threads) = global.threads {
+        lines.line("global.threads", "nbthread").word(threads).end();
+    }
+    if let Some(user) = &global.user {
+        lines.line("global.user", "user").word(user).end();
+    }
+    if let Some(group) = &global.group {
+        lines.line("global.group", "group").word(group).end();
+    }
+    let limit = global.hard_stop_after.unwrap_or(HARD_STOP_AFTER);
+    // Zero means no limit, which is HAProxy's default.
+    if !limit.duration().is_zero() {
+        lines
+            .line("global.hard_stop_after", "hard-stop-after")
+            .word(limit)
+            .end();
+    }
+    if let Some(span) = global.close_spread_time {
+        lines
+            .line("global.close_spread_time", "close-spread-time")
+            .word(span)
+            .end();
+    }
+    if needs_bind_capability {
+        lines.line("global", "setcap cap_net_bind_service").end();
+    }
+    write_raw(lines, "global", &global.raw);
+}
+
+/// Writes the `defaults` section (Configuration Manual, section 4), and returns the position after its header. `raw`
+/// comes last, so that it can override hafleet's settings.
+pub(super) fn write_defaults(lines: &mut Lines, global: &Global, defaults: &Defaults) -> Mark {
+    lines.section("defaults", "defaults").end();
+    let section_start = lines.mark();
+    lines.line("defaults", "mode http").end();
+    // Without this option, clients on keep-alive connections lose a request at each reload.
+    lines
+        .line("defaults", "option idle-close-on-response")
+        .end();
+    lines
+        .line("defaults", "load-server-state-from-file global")
+        .end();
+    lines.line("defaults", "option redispatch").end();
+    lines.line("defaults", "option dontlognull").end();
+    if needs_default_logging(global, defaults) {
+        lines.line("defaults", "log global").end();
+        lines.line("defaults", "option httplog").end();
+    }
+    if let Some(maxconn) = defaults.maxconn {
+        lines
+            .line("defaults.maxconn", "maxconn")
+            .word(maxconn)
+            .end();
+    }
+    let configured = &defaults.timeouts;
+    let effective = Timeouts {
+        connect: configured.connect.or(Some(TimeSpan::from_secs(5))),
+        client: configured.client.or(Some(TimeSpan::from_secs(30))),
+        server: configured.server.or(Some(TimeSpan::from_secs(30))),
+        ..configured.clone()
+    };
+    write_timeouts(lines, "defaults", &effective);
+    write_raw(lines, "defaults", &defaults.raw);
+    section_start
+}
+
+/// Returns whether `global` sets a log target and `defaults` has no `log` line. Requests would then not be logged, so
+/// hafleet enables logging.
+pub(super) fn needs_default_logging(global: &Global, defaults: &Defaults) -> bool {
+    let has_line = |raw: &[String], is_match: fn(&[&str]) -> bool| {
+        let mut lines = raw.iter().flat_map(|text| text.lines());
+        lines.any(|line| is_match(&plain_words(line)))
+    };
+    has_line(&global.raw, |words| words.first() == Some(&"log"))
+        && !has_line(&defaults.raw, |words| {
+            matches!(words, ["log", ..] | ["no", "log", ..])
+        })
+}
+
+/// Writes the timeouts that are set.
+pub(super) fn write_timeouts(lines: &mut Lines, path: &str, timeouts: &Timeouts) {
+    for (keyword, span) in timeouts.configured() {
+        let origin = format!("{path}.timeouts.{}", keyword.replace('-', "_"));
+        lines
+            .line(&origin, "timeout")
+            .literal(keyword)
+            .word(span)
+            .end();
+    }
+}
+
+/// Writes a section's `raw` lines verbatim.
+pub(super) fn write_raw(lines: &mut Lines, path: &str, raw: &[String]) {
+    for (index, text) in raw.iter().enumerate() {
+        lines.verbatim(&format!("{path}.raw[{index}]"), "    ", text);
+    }
+}

@@ -1,0 +1,369 @@
+//! Files that are distributed with the spec. Users refer to them by name, and rendering replaces the names with paths.
+
+use std::borrow::Cow;
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+
+use hafleet_model::spec::{Diagnostic, Diagnostics, SpecFile};
+use hafleet_model::{Digest, Spec};
+
+use super::RenderedConfig;
+use super::prelude::MAPS_DIR_VAR;
+use crate::certificates::InstalledCertificates;
+use crate::patterns::PatternUsage;
+use crate::text::{FileKind, named_files, split};
+
+/// The subdirectory of the maps directory that holds the spec's files.
+pub const SPEC_FILES_DIR: &str = "files";
+
+/// A spec file with the content that HAProxy reads. Cheap to clone.
+#[derive(Debug, Clone)]
+pub struct RenderedSpecFile(Arc<Content>);
+
+#[derive(Debug)]
+struct Content {
+    name: String,
+    text: Arc<str>,
+    /// The text in the spec. It differs from `text` only for a crt-list.
+    source: Arc<str>,
+    digest: Digest,
+    purpose: FilePurpose,
+    is_known_valid: bool,
+}
+
+/// How HAProxy uses a file.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum FilePurpose {
+    /// A map or ACL list, whose entries can be changed at runtime.
+    Patterns(PatternUsage),
+    /// A crt-list, which is read at startup.
+    Certificates,
+    /// Data that is read at startup.
+    StaticData,
+    /// Content that HAProxy evaluates, and that can therefore read other files and environment variables.
+    Code,
+}
+
+impl FilePurpose {
+    fn is_data(self) -> bool {
+        matches!(self, Self::Patterns(_) | Self::StaticData)
+    }
+}
+
+impl PartialEq for RenderedSpecFile {
+    fn eq(&self, other: &Self) -> bool {
+        let key = |file: &Self| (file.0.digest, file.0.purpose);
+        Arc::ptr_eq(&self.0, &other.0) || (key(self) == key(other) && self.name() == other.name())
+    }
+}
+
+impl Eq for RenderedSpecFile {}
+
+impl RenderedSpecFile {
+    fn new(name: &str, source: &Arc<str>, purpose: FilePurpose, certificates: &InstalledCertificates) -> Self {
+        let text = match purpose {
+            FilePurpose::Certificates => resolve_certificate_names(source, certificates).into(),
+            _ => Arc::clone(source),
+        };
+        Self(Arc::new(Content {
+            name: name.to_owned(),
+            digest: Digest::of(text.as_bytes()),
+            source: Arc::clone(source),
+            purpose,
+            is_known_valid: match purpose {
+                FilePurpose::Patterns(usage) => usage.is_known_valid(&text),
+                _ => false,
+            },
+            text,
+        }))
+    }
+
+    pub fn name(&self) -> &str {
+        &self.0.name
+    }
+
+    pub fn text(&self) -> &Arc<str> {
+        &self.0.text
+    }
+
+    pub fn digest(&self) -> Digest {
+        self.0.digest
+    }
+
+    /// Returns how the file's entries are used, if they can be changed at runtime.
+    pub fn usage(&self) -> Option<PatternUsage> {
+        match self.0.purpose {
+            FilePurpose::Patterns(usage) => Some(usage),
+            FilePurpose::Certificates | FilePurpose::StaticData | FilePurpose::Code => None,
+        }
+    }
+
+    /// Returns whether the file is a map, a list, a static page or a CA file. HAProxy evaluates nothing in those.
+    pub fn is_data(&self) -> bool {
+        self.0.purpose.is_data()
+    }
+
+    /// Returns whether the file is a crt-list.
+    pub fn is_certificate_list(&self) -> bool {
+        self.0.purpose == FilePurpose::Certificates
+    }
+
+    /// Returns whether HAProxy is certain to accept the file, so that it needs no check.
+    pub fn is_known_valid(&self) -> bool {
+        self.0.is_known_valid
+    }
+}
+
+/// Replaces the names of fleet certificates in a crt-list with their paths.
+fn resolve_certificate_names(list: &str, certificates: &InstalledCertificates) -> String {
+    let lines = list.split_inclusive('\n').map(|line| {
+        let end = line.find(|c: char| c.is_whitespace() || c == '[');
+        let (name, rest) = line.split_at(end.unwrap_or(line.len()));
+        match certificates.iter().find(|certificate| certificate.name().as_str() == name) {
+            Some(certificate) => format!("{}{rest}", certificate.path()),
+            None => line.to_owned(),
+        }
+    });
+    lines.collect()
+}
+
+/// The names of the spec's files, and the purpose of each file that the configuration references.
+#[derive(Debug, Default)]
+pub(super) struct FileRegistry {
+    purposes: BTreeMap<String, Option<FilePurpose>>,
+}
+
+impl FileRegistry {
+    pub(super) fn for_spec(spec: &Spec) -> Self {
+        let registry = spec.files.keys().map(|name| (name.clone(), None));
+        Self {
+            purposes: registry.collect(),
+        }
+    }
+
+    /// Registers and returns the spec files that servers use as CA files.
+    pub(super) fn register_ca_files(&mut self, spec: &Spec) -> Arc<BTreeSet<String>> {
+        let mut ca_files = BTreeSet::new();
+        if !self.purposes.is_empty() {
+            let servers = spec.backends.iter().flat_map(|backend| &backend.servers);
+            let referenced = servers.filter_map(|server| server.tls.as_ref()?.ca.as_ref());
+            ca_files.extend(referenced.filter(|name| self.register(name, FilePurpose::StaticData)).cloned());
+        }
+        Arc::new(ca_files)
+    }
+
+    /// Records that `name` is used for `purpose`. Returns `false` if the spec has no such file.
+    pub(super) fn register(&mut self, name: &str, purpose: FilePurpose) -> bool {
+        let Some(registered) = self.purposes.get_mut(name) else {
+            return false;
+        };
+        *registered = Some(match (*registered, purpose) {
+            (None, purpose) => purpose,
+            (Some(FilePurpose::Patterns(first)), FilePurpose::Patterns(second)) => {
+                FilePurpose::Patterns(first.merge(second))
+            }
+            (Some(registered), purpose) if registered == purpose => registered,
+            (Some(registered), purpose) if registered.is_data() && purpose.is_data() => FilePurpose::StaticData,
+            _ => FilePurpose::Code,
+        });
+        true
+    }
+
+    /// Replaces the names of spec files in the verbatim `text` with their paths, and registers their use.
+    pub(super) fn resolve<'t>(&mut self, text: &'t str) -> Cow<'t, str> {
+        if self.purposes.is_empty() {
+            return Cow::Borrowed(text);
+        }
+        let (mut resolved, mut copied_to) = (String::new(), 0);
+        for file in named_files(text) {
+            let before = text.get(..file.range.start).unwrap_or_default();
+            let line = before.rsplit('\n').next().unwrap_or_default();
+            let purpose = match file.kind {
+                FileKind::Map | FileKind::List => FilePurpose::Patterns(PatternUsage::from_line_prefix(line)),
+                FileKind::CertificateList => FilePurpose::Certificates,
+                FileKind::Page | FileKind::Authority => FilePurpose::StaticData,
+                _ => FilePurpose::Code,
+            };
+            if self.register(file.name, purpose) {
+                resolved.push_str(text.get(copied_to..file.range.start).unwrap_or_default());
+                resolved.push_str(&quoted_path_after(line, file.name));
+                copied_to = file.range.end;
+            }
+        }
+        match copied_to {
+            0 => Cow::Borrowed(text),
+            _ => Cow::Owned(resolved + text.get(copied_to..).unwrap_or_default()),
+        }
+    }
+
+    /// Returns the spec files that HAProxy reads with `config`, reusing unchanged files from the `previous` rendering.
+    /// If Lua is loaded, all files are included, because a script may read any of them.
+    ///
+    /// # Errors
+    /// Reports each required file whose content is missing from `spec`.
+    pub(super) fn into_files(
+        self,
+        spec: &Spec,
+        config: &str,
+        certificates: &InstalledCertificates,
+        previous: Option<&RenderedConfig>,
+    ) -> Result<Vec<RenderedSpecFile>, Diagnostics> {
+        let has_lua = !self.purposes.is_empty() && may_run_lua(config);
+        let fallback_purpose = has_lua.then_some(FilePurpose::Code);
+        let (mut files, mut diagnostics) = (Vec::new(), Vec::new());
+        for (name, purpose) in &self.purposes {
+            let Some(purpose) = purpose.or(fallback_purpose) else {
+                continue;
+            };
+            let Some(text) = spec.files.get(name).and_then(SpecFile::text) else {
+                let message = "file content is missing: apply the spec from the location of its files";
+                diagnostics.push(Diagnostic::new(format!("files.{name}"), message));
+                continue;
+            };
+            let mut previous_files = previous.into_iter().flat_map(RenderedConfig::spec_files);
+            let unchanged = previous_files.find(|file| {
+                let Content { source, .. } = &*file.0;
+                file.name() == name
+                    && file.0.purpose == purpose
+                    && purpose != FilePurpose::Certificates
+                    && (Arc::ptr_eq(source, text) || source == text)
+            });
+            let create = || RenderedSpecFile::new(name, text, purpose, certificates);
+            files.push(unchanged.cloned().unwrap_or_else(create));
+        }
+        match diagnostics.is_empty() {
+            true => Ok(files),
+            false => Err(Diagnostics(diagnostics)),
+        }
+    }
+}
+
+/// Returns whether `text` may load a Lua script.
+fn may_run_lua(text: &str) -> bool {
+    let lines = text.lines().map(str::trim_start);
+    let mut lines = lines.filter(|line| line.starts_with(['l', '"', '\'', '\\', '$']));
+    lines.any(|line| {
+        let first = split(line).into_iter().next().unwrap_or_default();
+        first.starts_with("lua-load") || first.contains('$')
+    })
+}
+
+/// Returns the path of the file `name`, quoted to continue the line `before`.
+fn quoted_path_after(before: &str, name: &str) -> String {
+    let path = spec_file_path(name);
+    let (quote, last) = (open_quote(before), before.chars().next_back());
+    // A converter's argument is parsed a second time, and ends at a comma.
+    let is_escaped = before.ends_with("\\\"") || before.ends_with("\\'");
+    let is_inner = |last| "\"'".contains(last) && quote != Some(last);
+    let is_quoted = is_escaped || last.is_some_and(is_inner);
+    let callee = before.trim_end_matches(['"', '\'', '\\']);
+    let callee = callee.strip_suffix("opt@").unwrap_or(callee);
+    let is_argument =
+        callee.ends_with('(') && !callee.ends_with("-map(") && !callee.ends_with("-acl(");
+    let path = match is_argument && !is_quoted {
+        true => format!("'{path}'"),
+        false => path,
+    };
+    match quote {
+        None => format!("\"{path}\""),
+        Some('"') => path,
+        Some(_) => format!("'\"{path}\"'"),
+    }
+}
+
+/// Returns the path of the file `name`, for use inside double quotes.
+pub(super) fn spec_file_path(name: &str) -> String {
+    format!("${{{MAPS_DIR_VAR}}}/{SPEC_FILES_DIR}/{name}")
+}
+
+/// Returns the quote character that is still open at the end of `line`.
+fn open_quote(line: &str) -> Option<char> {
+    let mut open = None;
+    let mut chars = line.chars();
+    while let Some(c) = chars.next() {
+        match (c, open) {
+            ('\'' | '"', None) => open = Some(c),
+            (_, Some(quote)) if c == quote => open = None,
+            ('\\', None | Some('"')) => drop(chars.next()),
+            _ => {}
+        }
+    }
+    open
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn test_registry() -> FileRegistry {
+        let entries = ["a.map", "b.lst", "c.lua"].map(|name| (name.to_owned(), None));
+        FileRegistry {
+            purposes: entries.into(),
+        }
+    }
+
+    #[test]
+    fn names_resolve_to_paths_in_any_quoting() {
+        let cases = [
+            ("lua-load c.lua 1", r#"lua-load "${M}/c.lua" 1"#),
+            ("lua-load 'c.lua'", r#"lua-load ''"${M}/c.lua"''"#),
+            ("lua-load \"c.lua\"", r#"lua-load "${M}/c.lua""#),
+            ("acl a src -f b.lst", r#"acl a src -f "${M}/b.lst""#),
+            (
+                "acl a path,map(a.map) x",
+                r#"acl a path,map("'${M}/a.map'") x"#,
+            ),
+            (
+                "acl a \"path,map(a.map, x)\" x",
+                r#"acl a "path,map('${M}/a.map', x)" x"#,
+            ),
+            (
+                "acl a 'path,map(a.map)' x",
+                r#"acl a 'path,map('"'${M}/a.map'"')' x"#,
+            ),
+            (
+                "acl a \"path,map('a.map')\" x",
+                r#"acl a "path,map('${M}/a.map')" x"#,
+            ),
+            (
+                "http-request set-map(a.map) %[src] 1",
+                r#"http-request set-map("${M}/a.map") %[src] 1"#,
+            ),
+            ("lua-load /c.lua", "lua-load /c.lua"),
+            (
+                "errorfile 503 503.http # a.map",
+                "errorfile 503 503.http # a.map",
+            ),
+        ];
+        for (text, expected) in cases {
+            let expected = expected.replace("${M}", "${HAFLEET_MAPS}/files");
+            assert_eq!(test_registry().resolve(text), expected);
+        }
+    }
+
+    #[test]
+    fn file_used_as_map_and_page_is_static_data() {
+        let mut registry = test_registry();
+        registry.resolve("acl a path,map(a.map) x\nerrorfile 503 a.map\nacl b src -f b.lst\n");
+        let purposes: Vec<_> = registry.purposes.values().copied().collect();
+        assert_eq!(purposes[0], Some(FilePurpose::StaticData));
+        assert!(matches!(purposes[1], Some(FilePurpose::Patterns(_))));
+        assert_eq!(purposes[2], None);
+    }
+
+    #[test]
+    fn file_is_code_if_any_line_evaluates_it() {
+        for line in [
+            "http-request return status 200 lf-file a.map",
+            "lua-load a.map",
+            "filter spoe config a.map",
+            "bind :443 ssl crt-list a.map",
+        ] {
+            let mut registry = test_registry();
+            registry.resolve(&format!(
+                "errorfile 503 a.map\n{line}\nacl a src -f a.map\n"
+            ));
+            assert_eq!(registry.purposes["a.map"], Some(FilePurpose::Code), "{line}");
+        }
+    }
+}

@@ -1,0 +1,267 @@
+//! Finds the servers in a template or `haproxy_cfg` that can be added, removed or updated through the Runtime API, like
+//! structured servers.
+//!
+//! A proxy qualifies only if every option of all its servers is understood. Otherwise any change to its text needs a
+//! reload. A server that is added at runtime inherits neither `default-server` nor the health check options that
+//! HAProxy infers from other options, so both are made explicit (Configuration Manual, section 5.2, `check`; Management
+//! Guide, section 9.3, `add server`).
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::SocketAddr;
+
+use serde::{Deserialize, Serialize};
+
+use crate::text::{Inheritance, Server, plain_words, sections};
+
+/// A parsed `server` line that can be changed at runtime.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct TextServer {
+    pub address: SocketAddr,
+    /// 0 to 256.
+    pub weight: u16,
+    /// Whether the line has `disabled`.
+    pub is_disabled: bool,
+    /// All other options of the line and of `default-server`, in the syntax of `add server`.
+    pub options: String,
+}
+
+impl TextServer {
+    /// Returns the arguments of `add server` that follow the server's name.
+    pub fn add_server_args(&self) -> Vec<String> {
+        let weight = self.weight.to_string();
+        let first = [self.address.to_string(), "weight".to_owned(), weight];
+        let options = self.options.split(' ').filter(|word| !word.is_empty());
+        first
+            .into_iter()
+            .chain(options.map(str::to_owned))
+            .collect()
+    }
+
+    /// Returns whether the server has a health check.
+    pub fn is_checked(&self) -> bool {
+        self.options.split(' ').any(|word| word == "check")
+    }
+}
+
+/// The parsed servers of one `backend` or `listen` section.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct TextBackend {
+    /// Whether servers can be added and removed at runtime.
+    pub is_dynamic: bool,
+    /// Whether weights can be changed at runtime.
+    pub is_weighted: bool,
+    pub servers: BTreeMap<String, TextServer>,
+}
+
+/// The proxies whose servers can be changed at runtime, by name.
+pub type TextBackends = BTreeMap<String, TextBackend>;
+
+/// The settings of a section and its `defaults` that affect its servers.
+#[derive(Debug, Clone)]
+struct SectionSettings<'t> {
+    /// Whether every server-related line was understood.
+    is_understood: bool,
+    /// Whether the algorithm supports changing weights and servers at runtime.
+    is_weighted: bool,
+    has_cookie: bool,
+    defaults: Vec<&'t str>,
+}
+
+impl Default for SectionSettings<'_> {
+    fn default() -> Self {
+        Self {
+            is_understood: true,
+            is_weighted: true,
+            has_cookie: false,
+            defaults: Vec::new(),
+        }
+    }
+}
+
+/// Returns the servers in `text` that can be changed at runtime, and their 0-based line numbers.
+pub(super) fn find(text: &str) -> (TextBackends, BTreeSet<usize>) {
+    let (mut backends, mut lines) = (TextBackends::new(), BTreeSet::new());
+    let mut inheritance = Inheritance::<SectionSettings<'_>>::default();
+    for section in sections(text) {
+        // A line in a conditional block may be inactive.
+        if section.has_conditions() {
+            return Default::default();
+        }
+        let mut settings = inheritance.inherited_by(&section);
+        let servers = parse_section(&section.lines, &mut settings);
+        inheritance.record(&section, &settings);
+        let ["backend" | "listen", name, ..] = section.header.as_slice() else {
+            continue;
+        };
+        if !settings.is_understood || backends.contains_key(*name) {
+            continue;
+        }
+        let has_cookie = |server: &TextServer| server.options.contains("cookie ");
+        let backend = TextBackend {
+            is_dynamic: settings.is_weighted
+                && !settings.has_cookie
+                && !servers.iter().any(|(_, _, server)| has_cookie(server)),
+            is_weighted: settings.is_weighted,
+            servers: servers
+                .iter()
+                .map(|(_, name, server)| ((*name).to_owned(), server.clone()))
+                .collect(),
+        };
+        if backend.servers.len() == servers.len() {
+            lines.extend(servers.iter().map(|(line, _, _)| *line));
+            backends.insert((*name).to_owned(), backend);
+        }
+    }
+    (backends, lines)
+}
+
+/// Returns the proxy name and server name prefix of each `server-template` line in `text`.
+fn server_templates(text: &str) -> Vec<(&str, &str)> {
+    let mut templates = Vec::new();
+    for section in sections(text) {
+        let ["backend" | "listen", name, ..] = section.header.as_slice() else {
+            continue;
+        };
+        for (_, line) in section.lines {
+            if let ["server-template", prefix, ..] = plain_words(line).as_slice() {
+                templates.push((*name, *prefix));
+            }
+        }
+    }
+    templates
+}
+
+/// Removes the `server-template` slots without an address from `show stat` output, because they are placeholders rather
+/// than servers (Configuration Manual, section 4.2). `text` provides the configuration, and is called only if needed.
+pub fn without_empty_slots(statistics: String, text: impl FnOnce() -> String) -> String {
+    const NO_ADDRESS: &str = ",MAINT (resolution),";
+    if !statistics.contains(NO_ADDRESS) {
+        return statistics;
+    }
+    let text = text();
+    let slots = server_templates(&text);
+    let is_empty_slot = |line: &str| {
+        let mut columns = line.split(',');
+        let (proxy, server) = (columns.next(), columns.next().unwrap_or_default());
+        let mut slots = slots.iter().filter(|(name, _)| proxy == Some(name));
+        let is_slot = slots.any(|(_, prefix)| {
+            let number = server.strip_prefix(prefix);
+            number.is_some_and(|number| number.bytes().all(|digit| digit.is_ascii_digit()))
+        });
+        is_slot && line.contains(NO_ADDRESS)
+    };
+    let lines = statistics.split_inclusive('\n');
+    lines.filter(|line| !is_empty_slot(line)).collect()
+}
+
+/// Applies the lines of a section to `settings`, and returns its servers with their line numbers and names.
+fn parse_section<'t>(
+    lines: &[(usize, &'t str)],
+    settings: &mut SectionSettings<'t>,
+) -> Vec<(usize, &'t str, TextServer)> {
+    let mut servers = Vec::new();
+    for (index, line) in lines {
+        let words = plain_words(line);
+        let is_plain = !line.contains(['"', '\'', '\\', '$']);
+        match words.as_slice() {
+            ["balance", algorithm, ..] => {
+                let algorithm = algorithm.split('(').next().unwrap_or_default();
+                settings.is_weighted = ["roundrobin", "leastconn", "random"].contains(&algorithm);
+            }
+            ["cookie" | "dynamic-cookie-key", ..] => settings.has_cookie = true,
+            ["server-template", ..] => settings.is_understood = false,
+            ["default-server", options @ ..] => {
+                settings.is_understood &= is_plain && servers.is_empty();
+                settings.defaults.extend(options);
+            }
+            ["server", name, _, ..] => {
+                let server = Server::parse(&settings.defaults, &words[1..]);
+                match server.as_ref().and_then(to_text_server).filter(|_| is_plain) {
+                    Some(server) => servers.push((*index, *name, server)),
+                    None => settings.is_understood = false,
+                }
+            }
+            _ => {}
+        }
+    }
+    servers
+}
+
+/// Converts `server`, or returns `None` if one of its options is not understood.
+fn to_text_server(server: &Server<'_>) -> Option<TextServer> {
+    let mut parsed = TextServer {
+        address: server.address.parse().ok()?,
+        weight: 1,
+        is_disabled: false,
+        options: String::new(),
+    };
+    let mut options: Vec<&str> = Vec::new();
+    for (word, value) in &server.dynamic_options {
+        match (*word, *value) {
+            ("weight", Some(value)) => parsed.weight = value.parse().ok().filter(|weight| *weight <= 256)?,
+            ("disabled", _) => parsed.is_disabled = true,
+            ("enabled", _) => parsed.is_disabled = false,
+            (_, Some("")) => return None,
+            (word, value) => options.extend([word].into_iter().chain(value)),
+        }
+    }
+    parsed.options = options.join(" ");
+    server.other_words.is_empty().then_some(parsed)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn empty_slots_are_removed_but_unresolved_servers_remain() {
+        let text = "backend a\n  server-template app 3 _app._tcp.example.com check\n  server app-x x.example.com:80\n";
+        let header = "# pxname,svname,status,\n";
+        let row = |name: &str, status: &str| format!("a,{name},{status},\n");
+        let unresolved = "MAINT (resolution)";
+        let servers = [row("app1", "UP"), row("app-x", unresolved)].concat();
+        let all = [header, &row("app2", unresolved), &servers, &row("app3", unresolved)].concat();
+        assert_eq!(
+            without_empty_slots(all, || text.to_owned()),
+            format!("{header}{servers}")
+        );
+    }
+
+    #[test]
+    fn finds_only_fully_understood_servers() {
+        let text = "defaults\n  default-server inter 3s weight 5\n\
+            backend a\n  balance leastconn\n  server one 192.0.2.1:80 check # first\n  server two [2001:db8::1]:443 check ssl verify none weight 9 disabled\n\
+            backend b\n  cookie S insert\n  server one 192.0.2.1:80 cookie one\n\
+            backend c\n  balance source\n  server one 192.0.2.1:80 send-proxy check\n\
+            backend name\n  server one app.example.com:80\n\
+            backend template\n  server-template s 3 192.0.2.1:80\n  server one 192.0.2.1:80\n\
+            backend word\n  server one 192.0.2.1:80 agent-check agent-port 9\n\
+            backend twice\n  server one 192.0.2.1:80\n  server one 192.0.2.1:80\n\
+            defaults other\nlisten d from other\n  server one 192.0.2.1:80 port 81 check ssl\n";
+        let (backends, lines) = find(text);
+        assert_eq!(backends.keys().collect::<Vec<_>>(), ["a", "b", "c", "d"]);
+        let flags = backends.values().map(|b| (b.is_dynamic, b.is_weighted));
+        let expected = [(true, true), (false, true), (false, false), (true, true)];
+        assert_eq!(flags.collect::<Vec<_>>(), expected);
+        let args = |backend: &str, name: &str| backends[backend].servers[name].add_server_args().join(" ");
+        assert_eq!(args("a", "one"), "192.0.2.1:80 weight 5 inter 3s check");
+        assert_eq!(
+            args("a", "two"),
+            "[2001:db8::1]:443 weight 9 inter 3s check ssl verify none check-ssl"
+        );
+        assert!(backends["a"].servers["two"].is_disabled);
+        assert_eq!(
+            args("c", "one"),
+            "192.0.2.1:80 weight 5 inter 3s send-proxy check check-send-proxy"
+        );
+        assert_eq!(args("d", "one"), "192.0.2.1:80 weight 1 port 81 check ssl");
+        let server_lines = lines.iter().map(|index| text.lines().nth(*index).unwrap());
+        assert!(server_lines.clone().all(|line| line.starts_with("  server ")));
+        assert_eq!(server_lines.count(), 5);
+        assert!(
+            find(&format!("{text}.if defined(X)\n.endif\n"))
+                .0
+                .is_empty()
+        );
+    }
+}

@@ -1,0 +1,214 @@
+//! The auxiliary files of a configuration: route maps, certificate lists, files attached to the spec, and the server
+//! state file.
+//!
+//! Maps are stored in a content-addressed directory that the configuration refers to. The rename that replaces
+//! `haproxy.cfg` therefore switches the maps atomically too, and restoring the previous configuration restores its
+//! maps.
+
+use std::fs;
+use std::io::Write as _;
+use std::path::{Path, PathBuf};
+
+use hafleet_kit::file;
+use hafleet_model::Digest;
+
+use crate::files::{self, FileError, Files, UnsyncedFiles};
+use crate::render::{BLOCKLIST_MAP, CertificateList, SPEC_FILES_DIR, RenderedSpecFile, RenderedConfig};
+use crate::state_file;
+
+impl Files {
+    /// Returns the parent of all per-configuration map directories.
+    pub(crate) fn maps_root(&self) -> PathBuf {
+        self.dir().join("maps")
+    }
+
+    /// Returns the directory for the maps and certificate lists of `rendered`.
+    pub(crate) fn maps_dir(&self, rendered: &RenderedConfig) -> PathBuf {
+        let files = rendered.aux_files();
+        if files.is_empty() && rendered.spec_files().is_empty() {
+            return self.maps_root();
+        }
+        let parts = files.iter().map(|(name, text)| {
+            let name = name.strip_suffix(".map").unwrap_or(name);
+            format!("{name}\0{text}\0")
+        });
+        let attached = rendered.spec_files().iter();
+        let parts = parts.chain(attached.map(|file| format!("{}\0{}\0", file.name(), file.digest())));
+        let digest = Digest::of(parts.collect::<String>().as_bytes()).to_string();
+        self.maps_root().join(&digest[..16])
+    }
+
+    /// Writes the missing or outdated maps of `rendered` and the files attached to its spec. Attached files that are
+    /// unchanged are hard-linked from the `previous` directory.
+    pub(crate) fn write_maps(
+        &self,
+        rendered: &RenderedConfig,
+        previous: Option<&(PathBuf, Vec<RenderedSpecFile>)>,
+    ) -> Result<UnsyncedFiles, FileError> {
+        let dir = self.maps_dir(rendered);
+        files::make_dir(&dir)?;
+        let mut pending = UnsyncedFiles::default();
+        for (name, text) in rendered.aux_files() {
+            write_if_changed(&mut pending, dir.join(name), &text)?;
+        }
+        self.copy_blocklist(&dir, &mut pending)?;
+        if rendered.spec_files().is_empty() {
+            return Ok(pending);
+        }
+        let dir = dir.join(SPEC_FILES_DIR);
+        files::make_dir(&dir)?;
+        for file in rendered.spec_files() {
+            let path = dir.join(file.name());
+            // The directory is content-addressed, and files are written atomically.
+            if has_length(&path, file.text().len()) {
+                continue;
+            }
+            let existing = previous.filter(|(_, attached)| attached.contains(file));
+            let existing = existing.map(|(dir, _)| dir.join(SPEC_FILES_DIR).join(file.name()));
+            let existing = existing.filter(|existing| has_length(existing, file.text().len()));
+            if existing.is_none_or(|existing| file::hard_link(&existing, &path).is_err()) {
+                files::write(&path, file.text())?;
+            }
+        }
+        Ok(pending)
+    }
+
+    /// Returns the path of the master copy of the blocklist map, which is copied into each map directory.
+    fn blocklist_path(&self) -> PathBuf {
+        self.dir().join(BLOCKLIST_MAP)
+    }
+
+    /// Copies the blocklist map into `dir`, from which a process may soon read it.
+    fn copy_blocklist(&self, dir: &Path, pending: &mut UnsyncedFiles) -> Result<(), FileError> {
+        // Holding the lock ensures that a concurrent blocklist update reaches `dir` too.
+        let blocks = self.blocks.lock();
+        let text = match &*blocks {
+            Some(text) => text.clone(),
+            None => files::read(&self.blocklist_path())?.unwrap_or_default(),
+        };
+        write_if_changed(pending, dir.join(BLOCKLIST_MAP), &text)
+    }
+
+    /// Writes `text` to every copy of the blocklist map, so that all future processes load it.
+    pub(crate) fn write_blocklist(&self, text: &str) -> Result<(), FileError> {
+        let mut blocks = self.blocks.lock();
+        if blocks.as_deref() == Some(text) {
+            return Ok(());
+        }
+        replace_if_changed(&self.blocklist_path(), text)?;
+        let root = self.maps_root();
+        let entries = fs::read_dir(&root).into_iter().flatten().flatten();
+        let dirs = entries.map(|entry| entry.path()).chain([root]);
+        for path in dirs
+            .map(|dir| dir.join(BLOCKLIST_MAP))
+            .filter(|path| path.exists())
+        {
+            replace_if_changed(&path, text)?;
+        }
+        *blocks = Some(text.to_owned());
+        Ok(())
+    }
+
+    /// Returns the path of the `server-state-file`.
+    pub(crate) fn server_state_path(&self) -> PathBuf {
+        self.dir().join("server-state")
+    }
+
+    /// Empties the server state file. It has content only during a reload.
+    pub(crate) fn clear_server_state(&self) -> Result<(), FileError> {
+        replace_if_changed(&self.server_state_path(), state_file::EMPTY)
+    }
+
+    /// Removes map directories that neither the current configuration (`rendered`) nor the previous one refers to.
+    pub(crate) fn remove_unused_maps(&self, rendered: &RenderedConfig) {
+        let Ok(entries) = fs::read_dir(self.maps_root()) else {
+            return;
+        };
+        let entries = entries.flatten();
+        let entries: Vec<_> = entries
+            .filter(|entry| entry.file_name() != BLOCKLIST_MAP)
+            .collect();
+        // Fast path: the current directory is usually the only one.
+        let current_dir = self.maps_dir(rendered);
+        if entries.iter().all(|entry| entry.path() == current_dir) {
+            return;
+        }
+        let configs = [self.read_config(), self.read_previous()];
+        for entry in entries {
+            let name = entry.file_name();
+            let is_referenced = configs.iter().any(|text| match text {
+                Ok(Some(text)) => text
+                    .lines()
+                    .take(crate::render::Prelude::LINES)
+                    .any(|line| line.contains(name.to_string_lossy().as_ref())),
+                Ok(None) => false,
+                Err(_) => true,
+            });
+            if !is_referenced {
+                let _ = file::remove_all(&entry.path());
+            }
+        }
+    }
+}
+
+/// Writes a short-lived file without syncing it.
+pub(crate) fn write_transient(path: &Path, text: &str) -> std::io::Result<()> {
+    file::create(path, file::PRIVATE)?.write_all(text.as_bytes())
+}
+
+/// Writes the maps and attached files of `rendered` into `dir` without syncing them.
+pub(crate) fn write_aux_files(dir: &Path, rendered: &RenderedConfig) -> std::io::Result<()> {
+    let mut files = rendered.aux_files().into_iter();
+    files.try_for_each(|(name, text)| write_transient(&dir.join(name), &text))?;
+    write_transient(&dir.join(BLOCKLIST_MAP), "")?;
+    if rendered.spec_files().is_empty() {
+        return Ok(());
+    }
+    let dir = dir.join(SPEC_FILES_DIR);
+    file::create_dir_all(&dir)?;
+    let mut attached = rendered.spec_files().iter();
+    attached.try_for_each(|file| write_transient(&dir.join(file.name()), file.text()))
+}
+
+fn has_length(path: &Path, length: usize) -> bool {
+    fs::metadata(path).is_ok_and(|metadata| usize::try_from(metadata.len()) == Ok(length))
+}
+
+fn has_content(path: &Path, text: &str) -> Result<bool, FileError> {
+    Ok(files::read(path)?.as_deref() == Some(text))
+}
+
+/// Writes `text` to `path` if the content differs. The sync is deferred, because no active configuration uses the file
+/// yet.
+fn write_if_changed(pending: &mut UnsyncedFiles, path: PathBuf, text: &str) -> Result<(), FileError> {
+    match has_content(&path, text)? {
+        true => Ok(()),
+        false => pending.write(path, text),
+    }
+}
+
+/// Durably replaces `path` if the content differs. This is for files that a starting HAProxy may read at any time.
+fn replace_if_changed(path: &Path, text: &str) -> Result<(), FileError> {
+    match has_content(path, text)? {
+        true => Ok(()),
+        false => files::write(path, text),
+    }
+}
+
+/// Replaces `old_path` with `new_path` in all certificate lists in `dir`.
+pub(crate) fn rename_in_crt_lists(dir: &Path, old_path: &str, new_path: &str) -> Result<(), FileError> {
+    let entries = fs::read_dir(dir).into_iter().flatten().flatten();
+    let lists = entries.map(|entry| entry.path());
+    for path in lists.filter(|path| CertificateList::is_crt_list(path)) {
+        let text = files::read(&path)?.unwrap_or_default();
+        let lines = text.lines().map(|line| match line == old_path {
+            true => format!("{new_path}\n"),
+            false => format!("{line}\n"),
+        });
+        let renamed: String = lines.collect();
+        if renamed != text {
+            files::write(&path, &renamed)?;
+        }
+    }
+    Ok(())
+}

@@ -1,0 +1,234 @@
+//! Resolves the hostnames in a configuration on behalf of HAProxy, which is checked without a network.
+//!
+//! Because HAProxy runs with `-dr`, an unresolvable server hostname is only a warning. Elsewhere, as in `log` or
+//! `peer`, HAProxy rejects the line. The agent then replaces the hostname with its address and runs the check again.
+
+use std::collections::BTreeMap;
+use std::net::IpAddr;
+
+use hafleet_model::spec::{Diagnostic, SpecPermission};
+
+use super::Severity;
+use crate::text::is_host_name;
+
+/// The documentation address (RFC 5737) used for hostnames that are not resolved.
+const PLACEHOLDER_ADDRESS: IpAddr = IpAddr::V4(std::net::Ipv4Addr::new(192, 0, 2, 1));
+/// Precedes a server's hostname in HAProxy's messages.
+const UNRESOLVED_SERVER: &str = "could not resolve address '";
+/// Precedes any other hostname in HAProxy's messages.
+const INVALID_ADDRESS: &str = "invalid address: '";
+/// HAProxy's message when the sandbox keeps it from reaching a nameserver.
+const NAMESERVER_UNREACHABLE: &str = "can't connect socket for nameserver";
+
+/// Resolves and caches the hostnames of one check.
+pub(super) struct HostnameResolver {
+    /// Whether real DNS queries are made. Otherwise every valid hostname gets the placeholder address.
+    queries_dns: bool,
+    cache: BTreeMap<String, Option<IpAddr>>,
+}
+
+impl HostnameResolver {
+    /// Creates a resolver for a user with `permission`. Only users who may apply a spec can make the agent send DNS
+    /// queries.
+    pub(super) fn new(permission: SpecPermission) -> Self {
+        Self {
+            queries_dns: permission == SpecPermission::Apply,
+            cache: BTreeMap::new(),
+        }
+    }
+
+    async fn resolve(&mut self, name: &str) -> Option<IpAddr> {
+        if let Some(cached) = self.cache.get(name) {
+            return *cached;
+        }
+        let address = match self.queries_dns {
+            true => {
+                let result = tokio::net::lookup_host((name, 0)).await;
+                let addresses: Vec<_> = result
+                    .into_iter()
+                    .flatten()
+                    .map(|address| address.ip())
+                    .collect();
+                let ipv4 = addresses.iter().find(|address| address.is_ipv4());
+                ipv4.or(addresses.first()).copied()
+            }
+            false => is_non_numeric_hostname(name).then_some(PLACEHOLDER_ADDRESS),
+        };
+        self.cache.insert(name.to_owned(), address);
+        address
+    }
+
+    /// Replaces the hostnames that HAProxy rejected in `stderr` with their addresses. `text` is the content of the
+    /// configuration `file`. Returns whether `text` changed.
+    pub(super) async fn substitute_addresses(&mut self, text: &mut String, stderr: &str, file: &str) -> bool {
+        let mut lines: Vec<_> = text.lines().map(str::to_owned).collect();
+        let mut is_changed = false;
+        for unresolved in unresolved_names(stderr, file) {
+            let Some(address) = self.resolve(unresolved.name).await else {
+                continue;
+            };
+            let address = match address {
+                IpAddr::V4(address) => address.to_string(),
+                IpAddr::V6(address) => format!("[{address}]"),
+            };
+            let replacement = unresolved.word.replacen(unresolved.name, &address, 1);
+            let line = unresolved
+                .line
+                .checked_sub(1)
+                .and_then(|index| lines.get_mut(index));
+            if let Some(line) = line
+                && let Some(changed) = replace_word(line, unresolved.word, &replacement)
+            {
+                *line = changed;
+                is_changed = true;
+            }
+        }
+        if is_changed {
+            *text = lines.join("\n") + "\n";
+        }
+        is_changed
+    }
+
+    /// Resolves the server hostnames that HAProxy could not resolve, and returns whether all of them exist.
+    pub(super) async fn resolve_servers(&mut self, stderr: &str) -> bool {
+        let mut all_resolved = true;
+        for name in quoted_after(stderr, UNRESOLVED_SERVER) {
+            all_resolved &= self.resolve(name).await.is_some();
+        }
+        all_resolved
+    }
+
+    /// Removes the messages caused only by the missing network, and adds a warning for each hostname that was not
+    /// queried.
+    pub(super) fn adjust_messages(&self, messages: Vec<(Severity, Diagnostic)>) -> Vec<(Severity, Diagnostic)> {
+        let messages = messages.into_iter().filter(|(_, diagnostic)| {
+            let name = quoted_after(&diagnostic.message, UNRESOLVED_SERVER).next();
+            let is_resolved = name.is_some_and(|name| matches!(self.cache.get(name), Some(Some(_))));
+            !is_resolved && !diagnostic.message.contains(NAMESERVER_UNREACHABLE)
+        });
+        let skipped = self
+            .cache
+            .keys()
+            .filter(|_| !self.queries_dns)
+            .map(|name| {
+                let message = format!(
+                    "hostname {name} was not resolved: that requires permission to apply a spec"
+                );
+                (Severity::Warning, Diagnostic::new("", message))
+            });
+        messages.chain(skipped).collect()
+    }
+}
+
+/// Returns whether an unresolvable server hostname would keep HAProxy from starting.
+pub(super) fn has_unresolved_server_alert(messages: &[(Severity, Diagnostic)]) -> bool {
+    messages.iter().any(|(severity, diagnostic)| {
+        *severity == Severity::Alert && diagnostic.message.contains(UNRESOLVED_SERVER)
+    })
+}
+
+/// A hostname that HAProxy requires to resolve.
+#[derive(Debug, PartialEq, Eq)]
+struct UnresolvedName<'a> {
+    /// The line in the configuration file, counted from 1.
+    line: usize,
+    name: &'a str,
+    /// The whole token that contains the hostname, such as `logs.example.com:514`.
+    word: &'a str,
+}
+
+fn unresolved_names<'a>(stderr: &'a str, file: &str) -> Vec<UnresolvedName<'a>> {
+    let marker = format!("[{file}:");
+    let mut line = 0;
+    let mut unresolved = Vec::new();
+    for message in stderr.lines() {
+        let number = message
+            .split_once(&marker)
+            .and_then(|(_, rest)| rest.split_once(']'));
+        if let Some(number) = number.and_then(|(number, _)| number.parse().ok()) {
+            line = number;
+        }
+        let name_and_rest = message
+            .split_once(INVALID_ADDRESS)
+            .and_then(|(_, rest)| rest.split_once("' in '"));
+        if let Some((name, rest)) = name_and_rest
+            && let Some((word, _)) = rest.split_once('\'')
+        {
+            unresolved.push(UnresolvedName { line, name, word });
+        }
+    }
+    unresolved
+}
+
+/// Returns the quoted text after each occurrence of `prefix`, which ends with the opening quote.
+fn quoted_after<'a>(text: &'a str, prefix: &'a str) -> impl Iterator<Item = &'a str> {
+    let parts = text.split(prefix).skip(1);
+    parts.filter_map(|part| Some(part.split_once('\'')?.0))
+}
+
+fn is_non_numeric_hostname(text: &str) -> bool {
+    text.contains(|c: char| c.is_ascii_alphabetic()) && is_host_name(text)
+}
+
+/// Replaces `word` in `line` or, failing that, the word that contains a variable. Returns `None` unless exactly one
+/// word matches.
+fn replace_word(line: &str, word: &str, replacement: &str) -> Option<String> {
+    let unquote = |part: &str| part.trim_matches(['"', '\'']).to_owned();
+    let parts: Vec<_> = line.split(' ').collect();
+    let is_word: Vec<_> = parts.iter().map(|part| unquote(part) == word).collect();
+    let has_variable: Vec<_> = parts.iter().map(|part| part.contains('$')).collect();
+    let chosen = match is_word.contains(&true) {
+        true => is_word,
+        false => has_variable,
+    };
+    if chosen.iter().filter(|chosen| **chosen).count() != 1 {
+        return None;
+    }
+    let parts = parts.into_iter().zip(chosen);
+    let parts: Vec<_> = parts
+        .map(|(part, chosen)| if chosen { replacement } else { part })
+        .collect();
+    Some(parts.join(" "))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn unresolved_names_are_parsed_from_alerts() {
+        let stderr = "[ALERT]    (7) : config : parsing [/c.cfg:2] : log : invalid address: 'a.example' in 'a.example:514'\n\n\
+                     [ALERT]    (7) : config : [/c.cfg:21] : 'server b/t' : \n  'source' : invalid address: 'b.example' in 'b.example'\n";
+        let actual = unresolved_names(stderr, "/c.cfg");
+        let expected = [
+            (2, "a.example", "a.example:514"),
+            (21, "b.example", "b.example"),
+        ];
+        let expected = expected.map(|(line, name, word)| UnresolvedName { line, name, word });
+        assert_eq!(actual, expected);
+    }
+
+    #[test]
+    fn only_an_unambiguous_word_is_replaced() {
+        let cases = [
+            (
+                "  log a.example:514 local0",
+                Some("  log 1.2.3.4:514 local0"),
+            ),
+            (
+                "  log \"a.example:514\" local0",
+                Some("  log 1.2.3.4:514 local0"),
+            ),
+            (
+                "  log \"${LOGS}:514\" local0",
+                Some("  log 1.2.3.4:514 local0"),
+            ),
+            ("  log $A $B", None),
+            ("  log other", None),
+        ];
+        for (line, expected) in cases {
+            let actual = replace_word(line, "a.example:514", "1.2.3.4:514");
+            assert_eq!(actual.as_deref(), expected, "{line}");
+        }
+    }
+}

@@ -1,0 +1,308 @@
+//! Runs `haproxy -c` once in the sandbox, with the file access and resource limits that the user gets.
+
+use std::ffi::OsString;
+use std::io;
+use std::path::{Path, PathBuf};
+use std::process::{ExitStatus, Stdio};
+
+use tokio::io::{AsyncRead, AsyncReadExt as _, AsyncWriteExt as _};
+use tokio::process::{Child, Command};
+
+use super::{Checker, Grant, ToolError};
+use crate::process::haproxy_environment;
+use crate::render::quote_word;
+use crate::sandbox::{CHECK_LIMITS, CheckRequest, ExitReason, ResourceLimits, SandboxRequest, ReadAccess};
+use crate::text::plain_words;
+
+/// Further output is discarded.
+const MAX_STDERR_BYTES: usize = 1 << 20;
+
+/// The paths that every HAProxy reads besides those in its configuration: shared libraries, user and host databases,
+/// the time zone, and trusted CAs.
+const SYSTEM_PATHS: [&str; 27] = [
+    "/usr",
+    "/lib",
+    "/lib32",
+    "/lib64",
+    "/nix/store",
+    "/dev/urandom",
+    "/etc/ld.so.cache",
+    "/etc/nsswitch.conf",
+    "/etc/passwd",
+    "/etc/group",
+    "/etc/hosts",
+    "/etc/host.conf",
+    "/etc/gai.conf",
+    "/etc/resolv.conf",
+    "/etc/services",
+    "/etc/protocols",
+    "/etc/localtime",
+    "/etc/ssl/openssl.cnf",
+    "/etc/ssl/cert.pem",
+    "/etc/ssl/certs",
+    "/etc/ca-certificates",
+    "/etc/pki/ca-trust",
+    "/etc/pki/tls/certs",
+    "/etc/pki/tls/cert.pem",
+    "/etc/pki/tls/openssl.cnf",
+    "/etc/crypto-policies",
+    "/etc/alternatives",
+];
+
+/// The inputs of one HAProxy run on a candidate configuration.
+pub(crate) struct CheckInvocation<'a> {
+    pub(crate) checker: &'a Checker<'a>,
+    pub(crate) context: &'a StartContext,
+    pub(crate) config: &'a Path,
+    /// The directory with the configuration's auxiliary files, such as maps.
+    pub(crate) aux_dir: &'a Path,
+    /// The other files and variables that HAProxy may read. `None` for admins, who are not restricted in this way.
+    pub(crate) grant: Option<Grant>,
+}
+
+/// The result of one run of `haproxy -c`.
+pub(super) struct CheckOutput {
+    pub(super) stderr: String,
+    status: ExitStatus,
+    limits: ResourceLimits,
+}
+
+impl CheckOutput {
+    /// Describes the failure, or returns `None` on success. The description is used if HAProxy printed no alert.
+    pub(super) fn failure(&self) -> Option<String> {
+        if self.status.success() {
+            return None;
+        }
+        Some(match ExitReason::classify(self.status, &self.stderr, self.limits) {
+            ExitReason::LimitExceeded(limit) => format!("HAProxy did not finish the check: {limit}"),
+            ExitReason::Normal | ExitReason::SetupFailed(_) => {
+                format!(
+                    "HAProxy rejected the configuration ({}): {}",
+                    self.status,
+                    self.stderr.trim()
+                )
+            }
+        })
+    }
+}
+
+impl CheckInvocation<'_> {
+    /// Runs the check. An unresolvable server hostname is an error only if `needs_names` is set and the configuration
+    /// does not tolerate it.
+    pub(super) async fn run(&self, needs_names: bool) -> Result<CheckOutput, ToolError> {
+        let request = CheckRequest {
+            needs_names,
+            ..self.check_request()
+        };
+        let limits = request.limits;
+        let mut child = self.spawn(&SandboxRequest::Check(request), Stdio::null()).await?;
+        let run_error = |source| self.run_error(source);
+        let stderr = match child.stderr.take() {
+            Some(pipe) => read_truncated(pipe).await.map_err(run_error)?,
+            None => String::new(),
+        };
+        let status = child.wait().await.map_err(run_error)?;
+        if let ExitReason::SetupFailed(reason) = ExitReason::classify(status, &stderr, limits) {
+            let binary = self.checker.binary.path.clone();
+            return Err(ToolError::SandboxFailed { binary, reason });
+        }
+        Ok(CheckOutput {
+            stderr,
+            status,
+            limits,
+        })
+    }
+
+    /// Builds the sandbox request, with its file access and resource limits.
+    pub(crate) fn check_request(&self) -> CheckRequest {
+        CheckRequest {
+            binary: self.checker.binary.path.clone(),
+            config: self.config.to_owned(),
+            needs_names: false,
+            reach: self.read_access(),
+            limits: self.limits(),
+            must_filter: self.grant.is_some(),
+        }
+    }
+
+    pub(crate) fn run_error(&self, source: io::Error) -> ToolError {
+        ToolError::Run {
+            binary: self.checker.binary.path.clone(),
+            source,
+        }
+    }
+
+    /// Starts a child that performs `request` and writes to `stdout`. Dropping the returned handle kills the child.
+    pub(crate) async fn spawn(&self, request: &SandboxRequest, stdout: Stdio) -> Result<Child, ToolError> {
+        let run_error = |source| self.run_error(source);
+        let (mut command, payload) = match request {
+            SandboxRequest::Check(check) if self.checker.sandbox.is_disabled() => {
+                (check.haproxy_command(), Vec::new())
+            }
+            request => {
+                let json = serde_json::to_vec(request);
+                let json = json.map_err(|error| run_error(error.into()))?;
+                (self.checker.sandbox.command().map_err(run_error)?, json)
+            }
+        };
+        command
+            .env_clear()
+            .current_dir(self.context.directory.as_deref().unwrap_or(self.checker.dir))
+            .stdin(Stdio::piped())
+            .stdout(stdout)
+            .stderr(Stdio::piped());
+        // A preloaded library, such as an allocator, may need files or system calls that the sandbox denies.
+        let variables = haproxy_environment().filter(|(name, _)| name != "LD_PRELOAD");
+        if let Some(grant) = &self.grant {
+            command.envs(
+                variables.filter(|(name, _)| grant.variables.contains(&*name.to_string_lossy())),
+            );
+        } else {
+            command.envs(variables);
+            let variables = self.context.variables.iter();
+            command.envs(variables.map(|(name, value)| (name, value)));
+        }
+        let mut child = Command::from(command)
+            .kill_on_drop(true)
+            .spawn()
+            .map_err(run_error)?;
+        if let Some(mut input) = child.stdin.take() {
+            // If the child has already exited, its status explains why.
+            let _ = input.write_all(&payload).await;
+        }
+        Ok(child)
+    }
+
+    /// Returns the resource limits. Admins get at least half of the machine's memory, which a large configuration may
+    /// need.
+    fn limits(&self) -> ResourceLimits {
+        let memory = match self.grant {
+            None => {
+                let machine = rustix::system::sysinfo();
+                let total = machine.totalram as u64 * u64::from(machine.mem_unit);
+                CHECK_LIMITS.memory.max(total / 2)
+            }
+            Some(_) => CHECK_LIMITS.memory,
+        };
+        ResourceLimits { memory, ..CHECK_LIMITS }
+    }
+
+    /// An admin's configuration may name any file but the agent's own. Others get the system's files and their [`Grant`].
+    fn read_access(&self) -> ReadAccess {
+        let checker = self.checker;
+        let canonicalize = |paths: &[PathBuf]| -> Vec<_> {
+            let paths = paths.iter();
+            paths.filter_map(|path| path.canonicalize().ok()).collect()
+        };
+        let (mut hidden, mut certificates) =
+            (canonicalize(checker.hidden), canonicalize(checker.certificates));
+        let Some(grant) = &self.grant else {
+            certificates.push(checker.dir.to_owned());
+            return ReadAccess::Below {
+                roots: vec!["/".into()],
+                hidden,
+                shown: certificates,
+            };
+        };
+        let mut allowed = vec![self.config.to_owned(), self.aux_dir.to_owned()];
+        // The grant may include a CA file in the certificate directory, but never the agent's files. Granted
+        // directories do not expose the hidden paths below them.
+        let is_agent_file = |file: &Path| hidden.iter().any(|hidden_path| file.starts_with(hidden_path));
+        let granted = grant.files.iter().filter(|file| !is_agent_file(file)).cloned();
+        let (directories, files): (Vec<_>, Vec<_>) = granted.partition(|path| path.is_dir());
+        allowed.extend(files);
+        hidden.extend(
+            certificates
+                .into_iter()
+                .chain(grant.secrets.iter().cloned()),
+        );
+        let mut paths = canonicalize(&SYSTEM_PATHS.map(PathBuf::from));
+        paths.extend(directories);
+        let program = checker.binary.path.canonicalize().ok();
+        // An HAProxy built from source has its libraries under its installation prefix, next to `sbin`.
+        let prefix = program
+            .as_deref()
+            .and_then(Path::parent)
+            .and_then(Path::parent);
+        let prefix = prefix.filter(|prefix| prefix.parent().is_some());
+        paths.extend(prefix.map(Path::to_owned));
+        allowed.extend(program);
+        ReadAccess::Below {
+            roots: paths,
+            hidden,
+            shown: allowed,
+        }
+    }
+}
+
+/// Reads `stderr` to the end, so that HAProxy never blocks on it, and returns the first [`MAX_STDERR_BYTES`].
+pub(crate) async fn read_truncated(mut stderr: impl AsyncRead + Unpin) -> io::Result<String> {
+    let mut output = Vec::new();
+    let mut chunk = vec![0; 16 * 1024];
+    loop {
+        let length = stderr.read(&mut chunk).await?;
+        if length == 0 {
+            return Ok(String::from_utf8_lossy(&output).into_owned());
+        }
+        let remaining = MAX_STDERR_BYTES - output.len();
+        output.extend_from_slice(&chunk[..length.min(remaining)]);
+    }
+}
+
+/// The keyword that sets the base of relative paths (Configuration Manual, section 3.1).
+const DEFAULT_PATH: &str = "default-path";
+
+/// The environment in which a service manager starts HAProxy.
+#[derive(Debug, Default)]
+pub(crate) struct StartContext {
+    /// The environment variables that the configuration may refer to.
+    pub(crate) variables: Vec<(OsString, OsString)>,
+    /// The working directory, against which relative paths resolve, if it is known.
+    pub(crate) directory: Option<PathBuf>,
+    /// The directory of the real configuration, if the check uses a copy elsewhere.
+    pub(crate) config_dir: Option<PathBuf>,
+}
+
+impl StartContext {
+    /// Rewrites `default-path config` and `default-path parent` to explicit directories, so that they refer to the real
+    /// configuration's location. Line numbers are preserved.
+    pub(super) fn pin_default_path(&self, text: String) -> String {
+        let Some(dir) = self
+            .config_dir
+            .as_deref()
+            .filter(|_| text.contains(DEFAULT_PATH))
+        else {
+            return text;
+        };
+        let lines = text.lines().map(|line| {
+            let origin = match plain_words(line).as_slice() {
+                [DEFAULT_PATH, "config"] => Some(dir),
+                [DEFAULT_PATH, "parent"] => dir.parent(),
+                _ => None,
+            };
+            let origin = origin.and_then(Path::to_str).and_then(quote_word);
+            origin.map_or_else(
+                || format!("{line}\n"),
+                |dir| format!("    {DEFAULT_PATH} origin {dir}\n"),
+            )
+        });
+        lines.collect()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn default_path_is_pinned_to_real_config_dir() {
+        let context = StartContext {
+            config_dir: Some("/etc/ha proxy".into()),
+            ..StartContext::default()
+        };
+        let text = "global\n  default-path config # here\n  default-path parent\n  default-path origin /x\n";
+        let expected = "global\n    default-path origin '/etc/ha proxy'\n    default-path origin /etc\n  default-path origin /x\n";
+        assert_eq!(context.pin_default_path(text.to_owned()), expected);
+        assert_eq!(StartContext::default().pin_default_path(text.to_owned()), text);
+    }
+}

@@ -1,0 +1,216 @@
+//! Detects changes to local files that a configuration refers to and that users manage: certificates, maps, lists,
+//! error pages and Lua scripts. HAProxy reads these files only at startup.
+
+use std::collections::BTreeMap;
+use std::fs;
+use std::path::{Path, PathBuf};
+use std::time::{Duration, SystemTime};
+
+use serde::{Deserialize, Serialize};
+
+use crate::files::FileFingerprint;
+use crate::render::RenderedConfig;
+use crate::text::{FileKind, named_files};
+
+/// The minimum age of a change. A more recently modified file, or a related one, may still be being written.
+const MIN_FILE_AGE: Duration = Duration::from_secs(2);
+
+/// The external files that a process has loaded, with their fingerprints at that time.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(transparent)]
+pub(crate) struct ExternalFiles(BTreeMap<PathBuf, FileFingerprint>);
+
+impl ExternalFiles {
+    /// Fingerprints the files that a process would load for `rendered`. Files below `managed_dir` are excluded, because
+    /// they belong to hafleet and never change.
+    pub(crate) fn scan(rendered: &RenderedConfig, managed_dir: &Path) -> Self {
+        let mut collector = FileCollector::new(rendered.body());
+        for file in named_files(rendered.body()) {
+            collector.add(file.kind, file.name);
+        }
+        for (_, text) in rendered.aux_files() {
+            collector.add_crt_list(&text);
+        }
+        let lists = rendered.spec_files().iter();
+        for list in lists.filter(|file| file.is_certificate_list()) {
+            collector.add_crt_list(list.text());
+        }
+        collector.fingerprints.retain(|path, _| !path.starts_with(managed_dir));
+        Self(collector.fingerprints)
+    }
+
+    /// Returns the files that have changed, or none if any of them was modified too recently. A deleted file does not
+    /// count as changed.
+    pub(crate) fn changed(&self) -> Self {
+        let now = SystemTime::now();
+        let mut changed = BTreeMap::new();
+        for (path, loaded) in &self.0 {
+            let Ok(metadata) = fs::metadata(path) else {
+                continue;
+            };
+            let fingerprint = FileFingerprint::from_metadata(&metadata);
+            if fingerprint == *loaded {
+                continue;
+            }
+            let age = metadata.modified().map(|modified| now.duration_since(modified));
+            if matches!(age, Ok(Ok(age)) if age < MIN_FILE_AGE) {
+                return Self::default();
+            }
+            changed.insert(path.clone(), fingerprint);
+        }
+        Self(changed)
+    }
+
+    pub(crate) fn is_empty(&self) -> bool {
+        self.0.is_empty()
+    }
+
+    pub(crate) fn paths(&self) -> impl Iterator<Item = String> {
+        self.0.keys().map(|path| path.display().to_string())
+    }
+
+    /// Updates the fingerprint of `name` after its content was sent to the process. A file that was modified too
+    /// recently keeps its old fingerprint.
+    pub(crate) fn mark_reloaded(&mut self, name: &str) {
+        let path = Path::new(name);
+        let Some(fingerprint) = self.0.get_mut(path) else {
+            return;
+        };
+        let Ok(metadata) = fs::metadata(path) else {
+            return;
+        };
+        let age = metadata
+            .modified()
+            .map(|modified| SystemTime::now().duration_since(modified));
+        if !matches!(age, Ok(Ok(age)) if age < MIN_FILE_AGE) {
+            *fingerprint = FileFingerprint::from_metadata(&metadata);
+        }
+    }
+
+    /// Formats the first few paths for display.
+    pub(crate) fn summary(&self) -> String {
+        const MAX_SHOWN: usize = 3;
+        hafleet_kit::abridged(self.0.keys().map(|path| path.display()), MAX_SHOWN)
+    }
+}
+
+/// Collects the files that a configuration refers to.
+struct FileCollector {
+    /// The `crt-base` and `ca-base` directories, against which relative paths are resolved.
+    bases: [Option<PathBuf>; 2],
+    fingerprints: BTreeMap<PathBuf, FileFingerprint>,
+}
+
+impl FileCollector {
+    fn new(text: &str) -> Self {
+        let base = |keyword: &str| {
+            let mut lines = text.lines().map(str::split_whitespace);
+            lines.find_map(|mut words| {
+                (words.next() == Some(keyword)).then(|| words.next().map(PathBuf::from))?
+            })
+        };
+        Self {
+            bases: [base("crt-base"), base("ca-base")],
+            fingerprints: BTreeMap::new(),
+        }
+    }
+
+    /// Adds the file `name`. For a directory or a `crt-list`, also adds its entries.
+    fn add(&mut self, kind: FileKind, name: &str) {
+        let [certificates, authorities] = &self.bases;
+        let base = match kind {
+            FileKind::Certificate | FileKind::CertificateList => certificates.as_ref(),
+            FileKind::Authority => authorities.as_ref(),
+            _ => None,
+        };
+        // `join` leaves an absolute path unchanged.
+        let path = base.map_or_else(|| PathBuf::from(name), |base| base.join(name));
+        let metadata = path.is_absolute().then(|| fs::metadata(&path).ok());
+        let Some(metadata) = metadata.flatten() else {
+            return;
+        };
+        if metadata.is_dir() {
+            if !matches!(kind, FileKind::Certificate | FileKind::Authority) {
+                return;
+            }
+            let entries = fs::read_dir(&path).into_iter().flatten().flatten();
+            for entry in entries {
+                self.add(FileKind::Other, &entry.path().to_string_lossy());
+            }
+        } else if !metadata.is_file() {
+            return;
+        }
+        let previous = self.fingerprints.insert(path.clone(), FileFingerprint::from_metadata(&metadata));
+        if kind == FileKind::CertificateList
+            && previous.is_none()
+            && let Ok(text) = fs::read_to_string(&path)
+        {
+            self.add_crt_list(&text);
+        }
+    }
+
+    /// Adds the certificates of a `crt-list`.
+    fn add_crt_list(&mut self, text: &str) {
+        let files = text.lines().filter_map(|line| {
+            let file = line.split_whitespace().next()?;
+            (!file.starts_with('#')).then_some(file)
+        });
+        for file in files {
+            self.add(FileKind::Certificate, file);
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn write(path: &Path, text: &str, seconds_ago: u64) {
+        fs::write(path, text).unwrap();
+        let modified = SystemTime::now() - Duration::from_secs(seconds_ago);
+        let file = fs::File::options().write(true).open(path).unwrap();
+        file.set_modified(modified).unwrap();
+    }
+
+    #[test]
+    fn detects_changes_to_all_referenced_files() {
+        let dir = tempfile::tempdir().unwrap();
+        let (managed_dir, path_of) = (dir.path().join("own"), |name: &str| dir.path().join(name));
+        fs::create_dir(&managed_dir).unwrap();
+        fs::create_dir(path_of("certs")).unwrap();
+        let names = [
+            "a.pem",
+            "b.pem",
+            "ca.pem",
+            "e.http",
+            "x.map",
+            "pid",
+            "certs/c.pem",
+        ];
+        for name in names.into_iter().chain(["own/held", "unnamed"]) {
+            write(&path_of(name), "1", 60);
+        }
+        write(&path_of("list"), "b.pem [alpn h2] example.com\n", 60);
+        let dir = dir.path().display();
+        let text = format!(
+            "global\n crt-base {dir}\n ca-base {dir}\n pidfile {dir}/pid\nlisten l\n bind :1 ssl crt a.pem crt {dir}/certs \
+             crt-list list ca-file ca.pem\n bind :2 ssl crt {dir}/own/held\n errorfile 503 \"{dir}/e.http\"\n \
+             # errorfile 500 {dir}/unnamed\n use_backend %[path,map({dir}/x.map,none)]\n"
+        );
+        let scan = || ExternalFiles::scan(&RenderedConfig::from_text(&text, ""), &managed_dir);
+        let ignored = ["pid", "own/held", "unnamed"];
+        for name in names.into_iter().chain(["list", "own/held", "unnamed"]) {
+            let loaded = scan();
+            assert!(loaded.changed().is_empty());
+            write(&path_of(name), "2", 0);
+            assert!(loaded.changed().is_empty(), "{name} was modified too recently");
+            write(&path_of(name), "2", 30);
+            let path = path_of(name).display().to_string();
+            let expected = if ignored.contains(&name) { "" } else { &path };
+            assert_eq!(loaded.changed().summary(), expected);
+        }
+        let loaded = scan();
+        fs::remove_file(path_of("a.pem")).unwrap();
+        assert!(loaded.changed().is_empty(), "a deleted file is not a change");
+    }
+}

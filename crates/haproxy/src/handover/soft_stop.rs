@@ -1,0 +1,93 @@
+//! Soft-stops the old process and waits for it to close its listeners. This is the second half of `-sf`, done by the
+//! agent.
+
+use std::collections::BTreeSet;
+use std::net::SocketAddr;
+use std::time::Duration;
+
+use rustix::process::Signal;
+
+use super::{HandoverError, Window};
+use crate::process::{ListeningSocket, ProcessId, listening, max_rtt, still_open};
+
+/// Sends SIGUSR1 to `old` and returns whether it closed its listening sockets within `timeout`.
+///
+/// If there is a `window`, it is opened first, and handshakes in progress get at least `settle` to complete. The window
+/// is **left open** until [`Window::close`], but for at most `max_window`.
+///
+/// # Errors
+/// Fails if the process cannot be signalled or the window cannot be opened. In the latter case the process is still
+/// signalled, because two listening processes would split the connections between them.
+pub(crate) async fn close_sockets(
+    old: ProcessId,
+    window: Option<&mut Window>,
+    settle: Duration,
+    timeout: Duration,
+    max_window: Duration,
+) -> Result<bool, HandoverError> {
+    let sockets = listening(old).unwrap_or_default();
+    let mut open_result = Ok(());
+    if let Some(window) = window {
+        let addresses: Vec<SocketAddr> = sockets.iter().map(|socket| socket.address).collect();
+        // Querying the RTT estimates takes tens of milliseconds on a busy machine, so it is done before the window
+        // opens.
+        let settle = settle_time(&addresses, settle);
+        open_result = window.open(max_window).await;
+        if open_result.is_ok() {
+            tokio::time::sleep(settle).await;
+        }
+    }
+    let is_signalled = old
+        .signal(Signal::USR1)
+        .map_err(|source| HandoverError::Signal {
+            pid: old.pid,
+            source,
+        })?;
+    let is_closed = !is_signalled || closed_within(old, &sockets, timeout).await;
+    open_result?;
+    Ok(is_closed)
+}
+
+async fn closed_within(old: ProcessId, sockets: &[ListeningSocket], timeout: Duration) -> bool {
+    let closed = async {
+        let mut poll = tokio::time::interval(Duration::from_millis(1));
+        while still_open(old, sockets) {
+            poll.tick().await;
+        }
+    };
+    tokio::time::timeout(timeout, closed).await.is_ok()
+}
+
+/// The cap on the RTT-based settle time, so that one client on a slow link does not delay all others. A configured
+/// settle time may exceed it.
+const MAX_RTT_SETTLE: Duration = Duration::from_millis(500);
+
+/// Added to the longest RTT estimate to allow for scheduling delays on both sides.
+const RTT_MARGIN: Duration = Duration::from_millis(5);
+
+/// Returns how long handshakes get to complete before the sockets at `addresses` close: the longest RTT of their
+/// connections, but at least `minimum`.
+pub(crate) fn settle_time(addresses: &[SocketAddr], minimum: Duration) -> Duration {
+    let ports: BTreeSet<_> = addresses.iter().map(SocketAddr::port).collect();
+    clamp_settle_time(ports.into_iter().filter_map(max_rtt).max(), minimum)
+}
+
+fn clamp_settle_time(max_rtt: Option<Duration>, minimum: Duration) -> Duration {
+    let estimate = max_rtt.map_or(Duration::ZERO, |max_rtt| max_rtt + RTT_MARGIN);
+    estimate.min(MAX_RTT_SETTLE).max(minimum)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn settle_time_follows_longest_rtt_within_bounds() {
+        let ms = Duration::from_millis;
+        assert_eq!(clamp_settle_time(None, ms(50)), ms(50));
+        assert_eq!(clamp_settle_time(Some(ms(20)), ms(50)), ms(50));
+        assert_eq!(clamp_settle_time(Some(ms(120)), ms(50)), ms(125));
+        assert_eq!(clamp_settle_time(Some(ms(9_000)), ms(50)), ms(500));
+        assert_eq!(clamp_settle_time(Some(ms(9_000)), ms(800)), ms(800));
+    }
+}

@@ -1,0 +1,67 @@
+//! A liveness probe for the HAProxy recorded in an agent's directory. It works even if the agent is not running.
+
+use std::path::{Path, PathBuf};
+use std::time::{Duration, SystemTime};
+
+use serde::Deserialize;
+
+use crate::runtime::{RuntimeError, RuntimeSocket};
+
+/// An HAProxy that takes longer than this to respond is overloaded or stalled.
+const PROBE_TIMEOUT: Duration = Duration::from_millis(800);
+
+/// The result of a liveness probe.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Liveness {
+    Serving,
+    /// The runtime socket accepts connections but gives no valid response.
+    Unresponsive,
+    /// No process is listening, or the process is stopping.
+    Gone,
+}
+
+/// Probes the HAProxy whose runtime socket is recorded in `applied.json`.
+#[derive(Debug)]
+pub struct LivenessProbe {
+    state_path: PathBuf,
+    /// The modification time of `applied.json` when it was last read.
+    modified: Option<SystemTime>,
+    socket: Option<RuntimeSocket>,
+}
+
+#[derive(Deserialize)]
+struct RecordedSocket {
+    socket: PathBuf,
+}
+
+impl LivenessProbe {
+    /// Creates a probe for the HAProxy whose files the agent keeps in `directory`.
+    pub fn new(directory: &Path) -> Self {
+        Self {
+            state_path: directory.join("applied.json"),
+            modified: None,
+            socket: None,
+        }
+    }
+
+    /// Sends `show info` to the runtime socket. If a service restarts HAProxy, the new process uses the same socket.
+    pub async fn probe(&mut self) -> Liveness {
+        let modified = std::fs::metadata(&self.state_path).and_then(|metadata| metadata.modified());
+        let modified = modified.ok();
+        if modified != self.modified || modified.is_none() {
+            let recorded = std::fs::read(&self.state_path).ok();
+            let recorded = recorded.and_then(|text| serde_json::from_slice::<RecordedSocket>(&text).ok());
+            self.socket =
+                recorded.map(|recorded| RuntimeSocket::new(recorded.socket).with_timeout(PROBE_TIMEOUT));
+            self.modified = modified;
+        }
+        let Some(socket) = &self.socket else {
+            return Liveness::Gone;
+        };
+        match socket.info().await {
+            Ok(info) if !info.is_stopping => Liveness::Serving,
+            Ok(_) | Err(RuntimeError::Unreachable { .. }) => Liveness::Gone,
+            Err(_) => Liveness::Unresponsive,
+        }
+    }
+}

@@ -1,0 +1,258 @@
+//! A summary of the applied configuration. It holds the facts that the Runtime API does not report.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+
+use hafleet_model::Digest;
+use serde::{Deserialize, Serialize};
+
+use super::{ServerRef, files};
+use crate::external_files::ExternalFiles;
+use crate::render::{
+    TextBackends, RawServer, ReloadSignature, RenderedConfig, RenderedBackend, RenderedServer,
+};
+use crate::runtime::AdminState;
+
+/// The configuration last applied to a process, as persisted in `applied.json`.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct AppliedConfig {
+    /// The digest of the body and the maps.
+    pub digest: Digest,
+    /// The parts of the configuration that only a reload can change.
+    #[serde(rename = "skeleton")]
+    pub reload_signature: ReloadSignature,
+    /// The form of each server, meaning the settings that cannot be changed at runtime.
+    #[serde(default)]
+    pub servers: ServerForms,
+    /// The backup servers of each backend that has any, in HAProxy's order of preference. This is `None` if an older
+    /// agent wrote the state.
+    #[serde(default)]
+    pub(crate) backups: Option<BTreeMap<String, Vec<Arc<str>>>>,
+    /// The health check digest of each backend that has a check.
+    #[serde(default)]
+    pub checks: BTreeMap<String, Digest>,
+    /// The digests of the health checks that the process has loaded. Only these checks can be enabled at runtime.
+    #[serde(default)]
+    pub loaded_checks: BTreeMap<String, Digest>,
+    /// The backend templates that the process has loaded, from which backends can be added at runtime.
+    #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
+    pub(crate) kinds: BTreeSet<Arc<str>>,
+    /// The template of each backend that has one.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub(crate) backends: BTreeMap<String, Arc<str>>,
+    /// Removed backends whose deletion may still be pending.
+    #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
+    pub(crate) leaving_backends: BTreeSet<String>,
+    /// Whether any server has a `maxconn`.
+    #[serde(default)]
+    pub(crate) has_limits: bool,
+    /// The requested admin states, by `BACKEND/SERVER`: those of spec servers that are not `ready`, and those of raw
+    /// servers with any override.
+    #[serde(default)]
+    pub admin: BTreeMap<String, AdminState>,
+    /// The digest of each fleet certificate, including its chain and key, by path.
+    #[serde(default)]
+    pub certificates: BTreeMap<String, Digest>,
+    /// The digest of each map and list attached to the spec, by name.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub(crate) given: BTreeMap<String, Digest>,
+    /// The raw servers that can be changed at runtime.
+    #[serde(default, skip_serializing_if = "TextBackends::is_empty")]
+    pub(crate) text: TextBackends,
+    /// Removed raw servers whose deletion may still be pending, by `BACKEND/SERVER`.
+    #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
+    pub(crate) leaving: BTreeSet<String>,
+    /// The user-managed files that the process has loaded. This is empty if an older agent wrote the state.
+    #[serde(default, skip_serializing_if = "ExternalFiles::is_empty")]
+    pub(crate) files: ExternalFiles,
+}
+
+impl AppliedConfig {
+    /// Summarizes `rendered` for a process that was started with it.
+    pub(crate) fn new(rendered: &RenderedConfig) -> Self {
+        let certificates = rendered.certificates().iter();
+        let certificates = certificates.map(|held| (held.path().to_owned(), held.digest()));
+        Self {
+            digest: rendered.digest(),
+            reload_signature: rendered.reload_signature().clone(),
+            servers: ServerForms::new(rendered),
+            backups: Some(backups(rendered)),
+            checks: rendered.health_check_digests(),
+            loaded_checks: rendered.health_check_digests(),
+            kinds: backend_templates(rendered).map(|(_, template)| Arc::clone(template)).collect(),
+            backends: backend_templates(rendered)
+                .map(|(name, template)| (name.to_owned(), Arc::clone(template)))
+                .collect(),
+            leaving_backends: BTreeSet::new(),
+            has_limits: rendered.servers().any(|server| server.maxconn.is_some()),
+            admin: requested_admin_states(rendered),
+            certificates: certificates.collect(),
+            given: files::digests(rendered),
+            text: rendered.text_backends().clone(),
+            leaving: BTreeSet::new(),
+            files: ExternalFiles::default(),
+        }
+    }
+
+    /// Records the external `files` that the process has loaded.
+    pub(crate) fn with_external_files(self, files: ExternalFiles) -> Self {
+        Self { files, ..self }
+    }
+
+    /// Returns whether the configuration may contain the server `name` in `backend`. The result is always `true` for a
+    /// raw backend.
+    pub(crate) fn may_have_server(&self, backend: &str, name: &str) -> bool {
+        let forms = self.servers.0.get(backend);
+        forms.is_none_or(|forms| forms.values().flatten().any(|server| **server == *name))
+    }
+
+    /// Returns whether backends can be added and removed at runtime.
+    pub(crate) fn has_dynamic_backends(&self) -> bool {
+        !self.kinds.is_empty()
+    }
+
+    /// Returns the current or previously removed raw servers that `desired` does not contain.
+    fn removed_raw_servers(&self, desired: &RenderedConfig) -> BTreeSet<String> {
+        let targets_of = |backends: &TextBackends| -> BTreeSet<String> {
+            let pairs = backends.iter().flat_map(|(backend, raw_backend)| {
+                raw_backend.servers
+                    .keys()
+                    .map(move |name| ServerRef::new(backend, name))
+            });
+            pairs.map(|target| target.to_string()).collect()
+        };
+        let retained = targets_of(desired.text_backends());
+        let candidates = self.leaving.iter().cloned().chain(targets_of(&self.text));
+        candidates.filter(|target| !retained.contains(target)).collect()
+    }
+
+    /// Returns whether a raw server's line is unchanged in `desired`. Only lines that can be changed at runtime are
+    /// compared.
+    pub(crate) fn has_same_line(&self, desired: &RenderedConfig, backend: &str, name: &str) -> bool {
+        let line_in = |backends: &TextBackends| {
+            backends.get(backend)
+                .and_then(|raw_backend| raw_backend.servers.get(name).cloned())
+        };
+        line_in(&self.text) == line_in(desired.text_backends())
+    }
+
+    /// Returns whether each raw server of `desired` has options that HAProxy has already accepted in the same backend.
+    pub(crate) fn has_accepted_options_of(&self, desired: &RenderedConfig) -> bool {
+        desired.text_backends().iter().all(|(name, backend)| {
+            let accepted = self.text.get(name).map(|accepted| &accepted.servers);
+            backend.servers.values().all(|server| {
+                let mut accepted = accepted.into_iter().flat_map(BTreeMap::values);
+                accepted.any(|accepted| accepted.options == server.options)
+            })
+        })
+    }
+
+    /// Returns the admin state that was requested for a raw server, if any.
+    pub(crate) fn raw_server_override(&self, server: &RawServer) -> Option<AdminState> {
+        if self.admin.is_empty() {
+            return None;
+        }
+        let target = ServerRef::new(&server.backend, &server.name);
+        self.admin.get(&target.to_string()).copied()
+    }
+
+    /// Returns the admin state that was requested for `server`.
+    pub(crate) fn admin(&self, server: &RenderedServer) -> AdminState {
+        if self.admin.is_empty() {
+            return AdminState::Ready;
+        }
+        let requested = self.admin.get(&ServerRef::for_server(server).to_string());
+        requested.copied().unwrap_or_default()
+    }
+
+    /// Returns the summary after this process has been updated to `rendered` at runtime.
+    pub(crate) fn updated_to(&self, rendered: &RenderedConfig) -> Self {
+        let mut loaded_checks = rendered.health_check_digests();
+        // A new backend gets its health check from its template.
+        loaded_checks.retain(|name, _| !self.servers.has_backend(name));
+        let retained = rendered.backends().iter().filter_map(|backend| {
+            let loaded = self.loaded_checks.get(&backend.name)?;
+            Some((backend.name.clone(), *loaded))
+        });
+        loaded_checks.extend(retained);
+        Self {
+            loaded_checks,
+            kinds: self.kinds.clone(),
+            files: self.files.clone(),
+            leaving: self.removed_raw_servers(rendered),
+            ..Self::new(rendered)
+        }
+    }
+}
+
+/// Returns each backend that has a template, with that template.
+fn backend_templates(rendered: &RenderedConfig) -> impl Iterator<Item = (&str, &Arc<str>)> {
+    let backends = rendered.backends().iter();
+    backends.filter_map(|backend| Some((&*backend.name, backend.template.as_ref()?)))
+}
+
+fn backups(rendered: &RenderedConfig) -> BTreeMap<String, Vec<Arc<str>>> {
+    let backends = rendered.backends().iter();
+    let backends = backends.filter(|backend| !backend.backups.is_empty());
+    backends
+        .map(|backend| (backend.name.clone(), backend.backups.clone()))
+        .collect()
+}
+
+fn requested_admin_states(rendered: &RenderedConfig) -> BTreeMap<String, AdminState> {
+    let servers = rendered.servers();
+    let servers = servers
+        .filter(|server| server.admin != AdminState::Ready)
+        .map(|server| (ServerRef::for_server(server), server.admin));
+    let raw_servers = rendered.raw_servers().iter().filter_map(|server| {
+        let target = ServerRef::new(&server.backend, &server.name);
+        Some((target, server.admin_override?))
+    });
+    servers
+        .chain(raw_servers)
+        .map(|(target, admin)| (target.to_string(), admin))
+        .collect()
+}
+
+/// Server names, grouped by backend and form ([`crate::RenderedServer::fixed_options`]). This is compact because the servers of
+/// a backend usually share one form.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(transparent)]
+pub struct ServerForms(BTreeMap<String, BTreeMap<Arc<str>, Vec<Arc<str>>>>);
+
+impl ServerForms {
+    fn new(rendered: &RenderedConfig) -> Self {
+        let backend_forms = |backend: &RenderedBackend| {
+            let mut forms: BTreeMap<Arc<str>, Vec<Arc<str>>> = BTreeMap::new();
+            // Adjacent servers usually share a form.
+            let has_same_form = |a: &Arc<RenderedServer>, b: &Arc<RenderedServer>| a.fixed_options == b.fixed_options;
+            for servers in backend.servers.chunk_by(has_same_form) {
+                let names = servers.iter().map(|server| Arc::clone(&server.name));
+                if let Some(first) = servers.first() {
+                    let group = forms.entry(Arc::clone(&first.fixed_options)).or_default();
+                    group.extend(names);
+                }
+            }
+            (backend.name.clone(), forms)
+        };
+        Self(rendered.backends().iter().map(backend_forms).collect())
+    }
+
+    /// Returns the form of each server of `backend`, by server name.
+    pub(crate) fn forms(&self, backend: &str) -> BTreeMap<&str, &str> {
+        let forms = self.0.get(backend).into_iter().flatten();
+        forms
+            .flat_map(|(form, names)| names.iter().map(|name| (&**name, &**form)))
+            .collect()
+    }
+
+    pub(crate) fn has_backend(&self, name: &str) -> bool {
+        self.0.contains_key(name)
+    }
+
+    pub(crate) fn has_form(&self, backend: &str, form: &str) -> bool {
+        self.0
+            .get(backend)
+            .is_some_and(|forms| forms.contains_key(form))
+    }
+}

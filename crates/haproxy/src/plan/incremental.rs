@@ -1,0 +1,134 @@
+//! Plans a change by comparing two configurations, without querying HAProxy.
+//!
+//! With 10,000 servers, a state query blocks HAProxy for tens of milliseconds. For common changes (servers, weights,
+//! admin states, certificates and entries of attached files) the old and new configuration suffice. Drift is not
+//! detected here; the full comparison that follows within seconds finds it.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+use super::{PlanBuilder, AppliedConfig, Plan, RunningMap, Step, ServerRef, backends, files, maps};
+use crate::render::{RenderedConfig, RenderedBackend, RenderedServer};
+
+/// Plans the change from `previous`, which `applied` summarizes, to `desired`. Returns `None` if HAProxy has to be
+/// queried.
+///
+/// `map_ids` is needed only if the maps differ.
+pub(crate) fn plan_incrementally(
+    previous: &RenderedConfig,
+    desired: &RenderedConfig,
+    applied: &AppliedConfig,
+    map_ids: &BTreeMap<String, u32>,
+) -> Option<Plan> {
+    let is_compatible = backends::static_difference(applied, desired).is_none()
+        && previous.text_backends() == desired.text_backends()
+        && previous.raw_servers() == desired.raw_servers()
+        && previous.certificate_lists() == desired.certificate_lists()
+        && previous.certificates().len() == desired.certificates().len();
+    if !is_compatible {
+        return None;
+    }
+    let mut builder = PlanBuilder::default();
+    for (name, limit) in desired.frontend_limits() {
+        if previous.frontend_limits().get(name)? != limit {
+            builder.steps.push(Step::SetFrontendMaxconn {
+                frontend: name.clone(),
+                maxconn: *limit,
+            });
+        }
+    }
+    let old = previous.backends().iter();
+    let mut old: BTreeMap<_, _> = old.map(|backend| (&*backend.name, backend)).collect();
+    for desired in desired.backends() {
+        match old.remove(&*desired.name) {
+            Some(previous) => compare(&mut builder, previous, desired)?,
+            None => backends::add(&mut builder, desired).ok()?,
+        }
+    }
+    if previous.maps() != desired.maps() {
+        let running = previous.maps().iter().filter_map(|map| {
+            let (id, entries) = (*map_ids.get(&map.name)?, map.entries.clone());
+            Some((map.name.clone(), RunningMap { id, entries }))
+        });
+        maps::compare(&mut builder, &running.collect(), desired, false).ok()?;
+    }
+    for (name, removed) in old {
+        builder.remove_backend(name, removed.servers.iter().map(|server| &*server.name));
+    }
+    for (previous, desired) in previous.certificates().iter().zip(desired.certificates()) {
+        if previous.path() != desired.path() {
+            return None;
+        }
+        if previous.digest() != desired.digest() {
+            builder.steps.push(Step::ReplaceCertificate(desired.clone()));
+        }
+    }
+    files::compare(&mut builder, &files::digests(previous), previous.spec_files(), desired);
+    Some(builder.ordered().ok()?.into_plan(false))
+}
+
+/// Adds the steps for the servers of one backend. Both server lists are sorted by name.
+fn compare(builder: &mut PlanBuilder, previous: &RenderedBackend, desired: &RenderedBackend) -> Option<()> {
+    let settings = |backend: &RenderedBackend| (backend.is_dynamic, backend.check_digest);
+    if previous.backups != desired.backups || settings(previous) != settings(desired) {
+        return None;
+    }
+    let mut old = previous.servers.iter().peekable();
+    let remove = |builder: &mut PlanBuilder, server: &RenderedServer| {
+        builder.steps.push(Step::RemoveServer(ServerRef::for_server(server)));
+        previous.is_dynamic.then_some(())
+    };
+    for server in &desired.servers {
+        if old.next_if(|old| Arc::ptr_eq(old, server)).is_some() {
+            continue;
+        }
+        while let Some(removed) = old.next_if(|old| old.name < server.name) {
+            remove(builder, removed)?;
+        }
+        match old.next_if(|old| old.name == server.name) {
+            Some(existing) if existing == server => {}
+            Some(existing) => compare_server(builder, existing, server)?,
+            None => {
+                let args = server.args()?;
+                builder.add_server(ServerRef::for_server(server), args, server.is_checked, server.admin);
+            }
+        }
+    }
+    old.try_for_each(|removed| remove(builder, removed))
+}
+
+/// Adds the steps for a server that exists in both configurations.
+fn compare_server(builder: &mut PlanBuilder, previous: &RenderedServer, desired: &RenderedServer) -> Option<()> {
+    let is_same_endpoint = previous.fixed_options == desired.fixed_options
+        && previous.check_options == desired.check_options
+        && (previous.address, previous.port) == (desired.address, desired.port)
+        && previous.check_port == desired.check_port;
+    // After an address change, the server's current health decides whether it must be marked up.
+    if !is_same_endpoint || !desired.can_set_weight {
+        return None;
+    }
+    let target = || ServerRef::for_server(desired);
+    if previous.weight != desired.weight {
+        builder.steps.push(Step::SetWeight {
+            target: target(),
+            weight: desired.weight,
+        });
+    }
+    if previous.maxconn != desired.maxconn {
+        builder.steps.push(Step::SetServerMaxconn {
+            target: target(),
+            maxconn: desired.maxconn,
+        });
+    }
+    if previous.admin != desired.admin {
+        builder.steps.push(Step::SetState {
+            target: target(),
+            state: desired.admin,
+        });
+    }
+    Some(())
+}
+
+#[cfg(test)]
+#[path = "incremental_tests.rs"]
+mod tests;

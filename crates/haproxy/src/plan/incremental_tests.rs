@@ -1,0 +1,69 @@
+//! Checks that incremental planning agrees with full planning.
+use std::collections::BTreeMap;
+
+use hafleet_model::spec::load;
+use proptest::prelude::*;
+
+use super::super::{DYNAMIC_SERVERS, AppliedConfig, RuntimeState, plan};
+use super::*;
+use crate::fixture::node;
+use crate::runtime::{AdminState, ServersState};
+use crate::sandbox::Sandbox;
+
+/// Servers by number, each with the last octet of its address, its weight, and whether it is draining.
+type Servers = BTreeMap<u8, (u8, u16, bool)>;
+
+fn rendered(servers: &Servers, balance: &str) -> RenderedConfig {
+    let items = servers.iter().map(|(name, (host, weight, _))| {
+        format!("{{name: s{name}, address: 192.0.2.{host}, port: 80, weight: {weight}}}")
+    });
+    let items: Vec<_> = items.collect();
+    let text = format!(
+        "version: 1\nbackends: [{{name: app, balance: {balance}, servers: [{}]}}]\n",
+        items.join(", ")
+    );
+    let spec = load(&text).unwrap().spec;
+    let mut rendered = crate::render::render(&spec, &node(), &Sandbox::none()).unwrap();
+    for (name, _) in servers.iter().filter(|(_, (_, _, drains))| *drains) {
+        rendered.set_admin("app", &format!("s{name}"), AdminState::Drain);
+    }
+    rendered
+}
+
+/// Returns the state that an HAProxy running `servers` would report.
+fn running(servers: &Servers, rendered: &RenderedConfig) -> RuntimeState {
+    let mut text =
+        "1\n# be_name srv_name srv_addr srv_op_state srv_admin_state srv_uweight srv_port\n"
+            .to_owned();
+    for (name, (host, weight, drains)) in servers {
+        let admin = if *drains { 8 } else { 0 };
+        text.push_str(&format!(
+            "app s{name} 192.0.2.{host} 2 {admin} {weight} 80\n"
+        ));
+    }
+    RuntimeState {
+        servers: ServersState::parse(&text).unwrap(),
+        ..RuntimeState::unqueried(DYNAMIC_SERVERS, Some(AppliedConfig::new(rendered).into()))
+    }
+}
+
+fn servers() -> impl Strategy<Value = Servers> {
+    proptest::collection::btree_map(0..9_u8, (1..3_u8, 1..3_u16, any::<bool>()), 1..7)
+}
+
+proptest! {
+    #[test]
+    fn incremental_plan_equals_full_plan(previous in servers(), desired in servers(), is_static in any::<bool>()) {
+        let balance = if is_static { "source" } else { "roundrobin" };
+        let (old, new) = (rendered(&previous, balance), rendered(&desired, balance));
+        let mut names = previous.keys().filter(|name| desired.contains_key(name));
+        let is_moved = names.any(|name| previous[name].0 != desired[name].0);
+        let incremental = plan_incrementally(&old, &new, &AppliedConfig::new(&old), &BTreeMap::new());
+        if let Some(incremental) = &incremental {
+            let full = plan(Some(&running(&previous, &old)), &new);
+            prop_assert_eq!((incremental.change, &incremental.steps), (full.change, &full.steps));
+        } else {
+            prop_assert!(is_moved || is_static);
+        }
+    }
+}

@@ -1,0 +1,136 @@
+//! Plans runtime changes to raw servers, which are defined in HAProxy configuration text instead of the spec's fields.
+//!
+//! Only lines that were changed, added or removed since the last apply produce steps. External runtime changes to these
+//! servers are not treated as drift.
+
+use super::{DYNAMIC_SERVERS, PlanBuilder, AppliedConfig, RuntimeState, Step, ServerRef};
+use crate::render::{TextBackend, TextServer, RenderedConfig};
+use crate::runtime::AdminState;
+
+/// Adds the steps from the raw servers of `applied` to those of `desired`.
+///
+/// # Errors
+/// Returns the reason why a reload is required.
+pub(super) fn compare(
+    builder: &mut PlanBuilder,
+    running: &RuntimeState,
+    applied: &AppliedConfig,
+    desired: &RenderedConfig,
+) -> Result<(), String> {
+    let is_unchanged = desired.digest() == applied.digest;
+    for (name, backend) in desired.text_backends() {
+        let previous = match applied.text.get(name) {
+            Some(previous) => &previous.servers,
+            // An older agent did not record raw servers.
+            None if is_unchanged => continue,
+            None => return Err(format!("the running servers of {name} are unknown")),
+        };
+        for (server_name, server) in &backend.servers {
+            let target = ServerRef::new(name, server_name);
+            let raw_server = || {
+                let mut raw_server = desired.raw_servers().iter();
+                raw_server.find(|raw_server| (&raw_server.backend, &raw_server.name) == (name, server_name))
+            };
+            match previous.get(server_name) {
+                Some(previous) if previous == server => {}
+                Some(previous) => {
+                    compare_server(builder, backend, target.clone(), previous, server)?;
+                    // An override takes precedence over `disabled`.
+                    let has_override = raw_server().is_some_and(|raw_server| {
+                        let previous = applied.raw_server_override(raw_server);
+                        raw_server.admin_override.or(previous).is_some()
+                    });
+                    if previous.is_disabled != server.is_disabled && !has_override {
+                        let state = configured_state(server);
+                        builder.steps.push(Step::SetState { target, state });
+                    }
+                }
+                None if running.servers.get(name, server_name).is_some() => {
+                    return Err(format!("server {target} already exists"));
+                }
+                None => {
+                    let requested = raw_server().and_then(|raw_server| raw_server.admin_override);
+                    add(builder, running, backend, target, (server, requested))?;
+                }
+            }
+        }
+        let is_removed = |server: &str| {
+            let target = ServerRef::new(name, server).to_string();
+            previous.contains_key(server) || applied.leaving.contains(&target)
+        };
+        remove(builder, running, (name, backend), is_removed)?;
+    }
+    Ok(())
+}
+
+fn compare_server(
+    builder: &mut PlanBuilder,
+    backend: &TextBackend,
+    target: ServerRef,
+    previous: &TextServer,
+    server: &TextServer,
+) -> Result<(), String> {
+    let is_reweighted = previous.weight != server.weight;
+    if previous.options != server.options || (is_reweighted && !backend.is_weighted) {
+        return Err(format!("settings of {target} other than its address changed"));
+    }
+    if previous.address != server.address {
+        builder.steps.push(Step::SetAddress {
+            target: target.clone(),
+            address: server.address.ip(),
+            port: server.address.port(),
+        });
+    }
+    if is_reweighted {
+        builder.steps.push(Step::SetWeight {
+            target,
+            weight: server.weight,
+        });
+    }
+    Ok(())
+}
+
+fn configured_state(server: &TextServer) -> AdminState {
+    match server.is_disabled {
+        true => AdminState::Maint,
+        false => AdminState::Ready,
+    }
+}
+
+fn add(
+    builder: &mut PlanBuilder,
+    running: &RuntimeState,
+    backend: &TextBackend,
+    target: ServerRef,
+    (server, requested): (&TextServer, Option<AdminState>),
+) -> Result<(), String> {
+    if !backend.is_dynamic || running.version < DYNAMIC_SERVERS {
+        return Err(format!(
+            "server {target} cannot be added at runtime"
+        ));
+    }
+    let admin = requested.unwrap_or_else(|| configured_state(server));
+    builder.add_server(target, server.add_server_args(), server.is_checked(), admin);
+    Ok(())
+}
+
+fn remove(
+    builder: &mut PlanBuilder,
+    running: &RuntimeState,
+    (name, backend): (&str, &TextBackend),
+    is_removed: impl Fn(&str) -> bool,
+) -> Result<(), String> {
+    for state in running.servers.in_backend(name) {
+        if backend.servers.contains_key(&state.name) || !is_removed(&state.name) {
+            continue;
+        }
+        let target = ServerRef::new(name, &state.name);
+        if !backend.is_dynamic || running.version < DYNAMIC_SERVERS {
+            return Err(format!(
+                "server {target} cannot be removed at runtime"
+            ));
+        }
+        builder.steps.push(Step::RemoveServer(target));
+    }
+    Ok(())
+}

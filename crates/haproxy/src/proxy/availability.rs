@@ -1,0 +1,147 @@
+//! Detects the parts of a configuration that are unavailable on this machine, such as ports that other programs use.
+
+use std::fs;
+use std::net::TcpListener;
+use std::path::{Path, PathBuf};
+
+use hafleet_model::spec::Diagnostic;
+
+use super::Inspector;
+use super::adopt::ActiveProcess;
+use crate::partial::UnavailableBinds;
+use crate::process::{ProcessId, find_managed, foreign_listeners};
+use crate::render::{CertificateList, Listener, MAPS_DIR_VAR, Prelude, RenderedConfig};
+
+impl Inspector {
+    /// Returns the processes that the agent or the service has started. The active process is included even if it was
+    /// started from another directory.
+    pub(super) fn managed_processes(&self) -> Vec<ProcessId> {
+        if self.settings().process.is_service() {
+            return self.service_processes();
+        }
+        let started = find_managed(self.files())
+            .into_iter()
+            .map(|managed| managed.process);
+        let serving = self.watch_active();
+        let serving = serving.borrow().as_ref().map(|current| current.process);
+        started.chain(serving).collect()
+    }
+
+    /// Returns a diagnostic for each port that `desired` binds, `existing` does not, and another local program uses.
+    ///
+    /// The kernel would reject most of these binds. However, another HAProxy of the same user would share the port
+    /// (`SO_REUSEPORT`) and receive some of the connections.
+    pub fn port_conflicts(&self, desired: &RenderedConfig, existing: &[Listener]) -> Vec<Diagnostic> {
+        let conflicts = self.conflicting_listeners(desired.listeners(), existing).into_iter();
+        let diagnostics = conflicts.map(|(listener, message)| {
+            let path = desired.origin_of_listener(&listener);
+            Diagnostic::new(path.unwrap_or_default(), message)
+        });
+        let mut diagnostics: Vec<_> = diagnostics.collect();
+        diagnostics.dedup();
+        diagnostics
+    }
+
+    /// Returns the listeners of `desired` that are not in `existing` and whose port another program uses, each with a
+    /// message naming that program.
+    pub(super) fn conflicting_listeners(
+        &self,
+        desired: &[Listener],
+        existing: &[Listener],
+    ) -> Vec<(Listener, String)> {
+        let is_new =
+            |listener: &&Listener| !existing.iter().any(|other| other.has_same_address(listener));
+        let mut new = desired.iter().filter(is_new).peekable();
+        if new.peek().is_none() || self.is_in_another_network() {
+            return Vec::new();
+        }
+        let foreign_sockets = foreign_listeners(&self.managed_processes());
+        let new: Vec<Listener> = new.copied().collect();
+        let conflicts = new.iter().filter_map(|listener| {
+            let mut foreign_sockets = foreign_sockets.iter();
+            let foreign = foreign_sockets.find(|foreign| {
+                let mut related = new.iter().filter(|other| is_same_bind(other, listener));
+                related.any(|other| other.overlaps(foreign.address))
+            })?;
+            let message = format!("port {} is taken by {}", listener.port, foreign.owner());
+            Some((*listener, message))
+        });
+        conflicts.collect()
+    }
+
+    /// Returns the binds of `text` that are currently unavailable, as far as can be determined without HAProxy.
+    pub(super) fn unavailable_binds(&self, text: &str) -> UnavailableBinds {
+        let mut obstacles = UnavailableBinds::default();
+        if self.settings().process.allows_container() {
+            // The host cannot tell what is available inside a container.
+            return obstacles;
+        }
+        self.add_port_conflicts(&mut obstacles, text);
+        obstacles.add(text, |listener| {
+            let error = TcpListener::bind((listener.address?, 0)).err()?;
+            Some(format!("cannot listen: {error}"))
+        });
+        let maps = Prelude::value(text, &format!("setenv {MAPS_DIR_VAR}"));
+        obstacles.add_missing_files(text, |path| missing_file(path, maps.as_deref()));
+        obstacles
+    }
+
+    /// Adds the binds of `text` whose port another program uses.
+    pub(super) fn add_port_conflicts(&self, obstacles: &mut UnavailableBinds, text: &str) {
+        let desired = RenderedConfig::from_text(text, "");
+        let conflicts = self.conflicting_listeners(desired.listeners(), &[]);
+        add_binds(obstacles, text, &conflicts);
+    }
+
+    /// Returns whether everything that `current` omitted at startup is still unavailable.
+    pub(super) fn omissions_persist(&self, current: &ActiveProcess) -> bool {
+        let Ok(Some(text)) = self.files().read_config() else {
+            return false;
+        };
+        let unavailable = self.unavailable_binds(&text).messages();
+        // Compare only the bind, because the reason contains a PID that may change.
+        let bind = |message: &str| message.split_once(": ").map(|(bind, _)| bind.to_owned());
+        let mut omitted = current.omitted.iter();
+        omitted.all(|recorded| unavailable.iter().any(|entry| bind(entry) == bind(recorded)))
+    }
+
+    /// Returns the parts of the configuration that the active process omits, each with the reason.
+    pub fn omitted(&self) -> Vec<String> {
+        self.live_process()
+            .map_or_else(Vec::new, |current| current.omitted)
+    }
+}
+
+/// Returns a bind's file `path` if it is missing. For a certificate list in the directory `maps`, returns its first
+/// missing certificate.
+fn missing_file(path: &Path, maps: Option<&Path>) -> Option<PathBuf> {
+    let is_missing = |path: &&Path| path.is_absolute() && !path.exists();
+    let list = path.strip_prefix(format!("${{{MAPS_DIR_VAR}}}")).ok();
+    let list = list.filter(|list| CertificateList::is_crt_list(list));
+    let Some((maps, list)) = maps.zip(list) else {
+        return Some(path).filter(is_missing).map(Path::to_owned);
+    };
+    let files = fs::read_to_string(maps.join(list)).ok()?;
+    let missing = files.lines().map(Path::new).find(is_missing);
+    missing.map(Path::to_owned)
+}
+
+/// Adds the binds of `text` that use the ports in `conflicts`, with the conflict as the reason.
+pub(super) fn add_binds(obstacles: &mut UnavailableBinds, text: &str, conflicts: &[(Listener, String)]) {
+    obstacles.add(text, |listener| {
+        let mut conflicts = conflicts.iter();
+        let (_, message) = conflicts.find(|(conflicting, _)| conflicting.has_same_address(listener))?;
+        Some(message.clone())
+    });
+}
+
+/// Returns whether two listeners must be treated as one bind. A wildcard bind covers both address families and is not
+/// started with only one.
+fn is_same_bind(first: &Listener, second: &Listener) -> bool {
+    let is_wildcard = |listener: &Listener| {
+        listener
+            .address
+            .is_none_or(|address| address.is_unspecified())
+    };
+    first == second || (first.port == second.port && is_wildcard(first) && is_wildcard(second))
+}

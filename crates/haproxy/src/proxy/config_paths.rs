@@ -1,0 +1,52 @@
+//! Resolves the file paths in a configuration as the service's HAProxy would.
+
+use std::path::{Path, PathBuf};
+
+use super::Inspector;
+use crate::import::{BaseDirs, ReferencedFile, referenced_files};
+use crate::process::{ProcessId, shares_pid_namespace};
+use crate::instances::{config_arguments, is_master};
+
+impl Inspector {
+    /// Returns the files that the configuration `text` refers to, with the paths from which this node's HAProxy reads
+    /// them.
+    pub fn referenced_files(&self, text: &str) -> Vec<ReferencedFile> {
+        let processes = match self.settings().process.is_service() {
+            true => self.service_processes(),
+            false => Vec::new(),
+        };
+        let first = processes.first();
+        let config = first.and_then(|process| config_dir(*process));
+        let config = config.unwrap_or_else(|| self.files().dir().to_owned());
+        let bases = BaseDirs {
+            working_dir: start_dir(&processes).unwrap_or_else(|| config.clone()),
+            config,
+        };
+        let mut files = referenced_files(text, &bases);
+        if let Some(process) = first {
+            for file in &mut files {
+                file.path = process.host_path(&file.path);
+            }
+        }
+        files
+    }
+}
+
+/// Returns the directory in which the service starts HAProxy, taken from the master among `processes`. A worker is no
+/// guide, because it may have changed directory. A master in a container is ignored.
+pub(super) fn start_dir(processes: &[ProcessId]) -> Option<PathBuf> {
+    let mut masters = processes.iter().filter(|process| is_master(**process));
+    let master = masters.find(|process| shares_pid_namespace(**process));
+    let directory = master.map(|master| master.absolute_path(Path::new("")));
+    directory.filter(|directory| directory.is_dir())
+}
+
+/// Returns the directory of the configuration named on the command line of `process`.
+pub(super) fn config_dir(process: ProcessId) -> Option<PathBuf> {
+    let config_paths = config_arguments(&process.command_line());
+    let path = process.absolute_path(Path::new(config_paths.first()?));
+    match path.is_dir() {
+        true => Some(path),
+        false => path.parent().map(Path::to_owned),
+    }
+}

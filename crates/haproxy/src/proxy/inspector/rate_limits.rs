@@ -1,0 +1,51 @@
+//! Reads local client counts for fleet-wide rate limits, and writes the other nodes' counts to HAProxy.
+
+use super::Inspector;
+use crate::render::SharedRateLimit;
+use crate::runtime::{ClientRates, RuntimeError, RuntimeSocket};
+
+impl Inspector {
+    /// Returns the fleet-wide rate limits in the running configuration.
+    pub fn shared_rates(&self) -> Vec<SharedRateLimit> {
+        let alive = self.live_process().map(|current| current.process);
+        let applied = self.shared.last_applied.lock();
+        let applied = applied.as_ref();
+        let applied = applied.filter(|(process, _)| alive == Some(*process));
+        applied.map_or_else(Vec::new, |(_, rendered)| rendered.shared_rates().to_vec())
+    }
+
+    /// Returns this node's client counts for `rate`, which `node_count` nodes share. Clients far below the limit are
+    /// omitted.
+    ///
+    /// # Errors
+    /// Fails if HAProxy is running but does not respond.
+    pub async fn client_rates(&self, rate: &SharedRateLimit, node_count: u32) -> Result<ClientRates, RuntimeError> {
+        // With this threshold, the fleet undercounts a client by at most a quarter of the limit.
+        let threshold = rate.requests / 4 / node_count.max(1);
+        match self.live_process() {
+            Some(current) => {
+                let socket = RuntimeSocket::new(&current.socket);
+                socket.client_rates(&rate.table, threshold).await
+            }
+            None => Ok(ClientRates::new()),
+        }
+    }
+
+    /// Stores the other nodes' client counts for `rate` in HAProxy.
+    ///
+    /// # Errors
+    /// Fails if HAProxy is running but does not respond.
+    pub async fn set_remote_client_rates(
+        &self,
+        rate: &SharedRateLimit,
+        others: &ClientRates,
+    ) -> Result<(), RuntimeError> {
+        match self.live_process() {
+            Some(current) => {
+                let socket = RuntimeSocket::new(&current.socket);
+                socket.set_client_rates(&rate.peer_table, others).await
+            }
+            None => Ok(()),
+        }
+    }
+}

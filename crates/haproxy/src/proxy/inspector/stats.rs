@@ -1,0 +1,180 @@
+//! Queries HAProxy's statistics, servers and certificates.
+
+use std::path::Path;
+use std::time::Duration;
+
+use hafleet_statistics::Statistics;
+
+use super::super::traffic::NodeTraffic;
+use super::Inspector;
+use crate::render;
+use crate::render::RenderedBackend;
+use crate::runtime::{Command, RuntimeError, RuntimeSocket, ServedCertificate};
+
+/// The timeout for a traffic query. It is short because concurrent callers wait for it.
+const TRAFFIC_QUERY_TIMEOUT: Duration = Duration::from_secs(2);
+
+/// The unparsed statistics of one process.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct RawStats {
+    /// The output of `show stat`, or an empty string if it was not requested.
+    pub stat: String,
+    /// The output of `show info`, or an empty string if it was not requested.
+    pub info: String,
+}
+
+impl Inspector {
+    /// Returns the current client traffic of all processes.
+    ///
+    /// After the first call, old processes are polled until their last client disconnects, which keeps each one alive
+    /// up to a second longer.
+    ///
+    /// # Errors
+    /// Fails if HAProxy is running but does not respond.
+    pub async fn traffic(&self) -> Result<NodeTraffic, RuntimeError> {
+        let _guard = self.old_stats().lock_for_query().await;
+        loop {
+            let active_counters = match self.live_process() {
+                Some(current) => {
+                    let socket = RuntimeSocket::new(&current.socket).with_timeout(TRAFFIC_QUERY_TIMEOUT);
+                    Some((current.process, socket.traffic().await))
+                }
+                None => None,
+            };
+            let inspector = self.clone();
+            // Use a separate task, because the old processes' counters would be lost if the caller were cancelled.
+            let summed = tokio::spawn(async move {
+                let alive = || inspector.live_process().map(|current| current.process);
+                inspector.old_stats().total_traffic(active_counters, alive).await
+            });
+            if let Ok(Some(traffic)) = summed.await {
+                return traffic;
+            }
+        }
+    }
+
+    /// Returns all certificates that the active process has loaded, whether or not the fleet manages them. The list is
+    /// empty if HAProxy is not running.
+    ///
+    /// # Errors
+    /// Fails if HAProxy is running but does not respond.
+    pub async fn served_certificates(&self) -> Result<Vec<ServedCertificate>, RuntimeError> {
+        match self.live_process() {
+            Some(current) => {
+                let socket = RuntimeSocket::new(&current.socket);
+                socket.served_certificates().await
+            }
+            None => Ok(Vec::new()),
+        }
+    }
+
+    /// Returns the name by which binds refer to the certificate in `file`, and whether the fleet manages it. A file
+    /// outside both certificate directories is named by its path.
+    pub fn certificate_name(&self, file: &str) -> (String, bool) {
+        let relative_to = |dir: &Path| {
+            let name = Path::new(file).strip_prefix(dir).ok()?;
+            name.to_str().map(str::to_owned)
+        };
+        match relative_to(self.certificates().dir()) {
+            Some(name) => (name, true),
+            None => {
+                let local_name = relative_to(Path::new(&self.node().certificate_dir));
+                (local_name.unwrap_or_else(|| file.to_owned()), false)
+            }
+        }
+    }
+
+    /// Returns the server statistics of the backend whose `iid` is `id`, or `None` if HAProxy is not running.
+    ///
+    /// # Errors
+    /// Fails if HAProxy is running but does not respond.
+    pub async fn server_stats(&self, id: u64) -> Result<Option<Statistics>, RuntimeError> {
+        let Some(current) = self.live_process() else {
+            return Ok(None);
+        };
+        let rows = RuntimeSocket::new(&current.socket).raw_server_stat(id).await?;
+        let config = || {
+            self.files()
+                .read_config()
+                .ok()
+                .flatten()
+                .unwrap_or_default()
+        };
+        let rows = render::without_empty_slots(rows, config);
+        // Treat unparsable statistics as absent.
+        Ok(Statistics::parse(&rows).ok())
+    }
+
+    /// Returns the active process's unparsed statistics, or `None` if HAProxy is not running.
+    ///
+    /// `mask` selects the rows of `show stat`: 1 for frontends, 2 for backends, 4 for servers and 8 for listeners
+    /// (Management Guide, section 9.3). `with_info` adds `show info`.
+    ///
+    /// # Errors
+    /// Fails if HAProxy is running but does not respond.
+    pub async fn raw_stats(
+        &self,
+        mask: u8,
+        with_info: bool,
+    ) -> Result<Option<RawStats>, RuntimeError> {
+        let Some(current) = self.live_process() else {
+            return Ok(None);
+        };
+        let socket = RuntimeSocket::new(&current.socket);
+        let mut stats = RawStats::default();
+        if mask != 0 {
+            let config = || self.files().read_config().ok().flatten();
+            let rows = socket.raw_stat(mask).await?;
+            stats.stat = render::without_empty_slots(rows, || config().unwrap_or_default());
+        }
+        if with_info {
+            stats.info = socket.query(&Command::from_static("show info")).await?;
+        }
+        Ok(Some(stats))
+    }
+
+    /// Returns the unparsed stick table headers (`show table`), or an empty string if HAProxy is not running.
+    ///
+    /// # Errors
+    /// Fails if HAProxy is running but does not respond.
+    pub async fn stick_tables(&self) -> Result<String, RuntimeError> {
+        match self.live_process() {
+            Some(current) => {
+                let socket = RuntimeSocket::new(&current.socket);
+                socket.query(&Command::from_static("show table")).await
+            }
+            None => Ok(String::new()),
+        }
+    }
+
+    /// Enables the collection of statistics for [`Self::old_process_stats`].
+    pub fn follow_old_processes(&self) {
+        self.shared.old_stats.enable_raw_stats();
+    }
+
+    /// Returns the unparsed statistics of old processes, without listener rows. A process that has exited since the
+    /// last call appears one last time, with its final counters.
+    pub async fn old_process_stats(&self) -> Vec<RawStats> {
+        self.shared.old_stats.raw_stats().await
+    }
+
+    /// Returns how many servers of `backend` should be taking requests, or `None` if the spec does not determine it.
+    pub fn expected_servers(&self, backend: &str) -> Option<u64> {
+        self.with_applied_backend(backend, RenderedBackend::expected_servers)
+    }
+
+    /// Returns whether, according to the spec, clients get errors while `backend` has no server.
+    pub fn needs_servers(&self, backend: &str) -> bool {
+        let needs = self.with_applied_backend(backend, |backend| backend.needs_servers);
+        needs.unwrap_or_default()
+    }
+
+    /// Applies `extract` to `backend` as it was rendered for the active process.
+    fn with_applied_backend<T>(&self, backend: &str, extract: impl Fn(&RenderedBackend) -> T) -> Option<T> {
+        let active = self.current.borrow().as_ref()?.process;
+        let applied = self.shared.last_applied.lock();
+        let (_, rendered) = applied.as_ref().filter(|(process, _)| *process == active)?;
+        let mut backends = rendered.backends().iter();
+        backends.find(|item| item.name == backend).map(extract)
+    }
+}

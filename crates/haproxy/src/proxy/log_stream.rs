@@ -1,0 +1,205 @@
+//! Streams HAProxy's log from its in-memory ring buffer through the runtime socket (`show events`; Management Guide,
+//! section 9.3).
+//!
+//! No other program can read or write this log, and it works with any user and `chroot`. A restarted agent also
+//! receives the lines logged in its absence.
+
+use std::io;
+use std::path::PathBuf;
+use std::time::Duration;
+
+use tokio::io::{AsyncBufReadExt as _, AsyncWriteExt as _, BufReader};
+use tokio::net::UnixStream;
+use tokio::sync::{mpsc, watch};
+use tokio::task::JoinSet;
+use tokio::time::{Instant, interval_at, sleep};
+
+use super::Inspector;
+use super::adopt::ActiveProcess;
+use crate::process::{ProcessId, client_connection_counts};
+
+/// The interval between idle checks, and the delay before reconnecting.
+const POLL_INTERVAL: Duration = Duration::from_secs(1);
+
+/// The command that dumps the buffer and then follows it. The CLI timeout is raised because HAProxy would otherwise
+/// close an idle connection within seconds.
+const FOLLOW_COMMAND: &[u8] = b"set timeout cli 1d;show events buf0 -w\n";
+
+/// One line of HAProxy's log.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct LogEvent {
+    /// The timestamp in HAProxy's fixed-width format, which can be compared as a string.
+    pub timestamp: String,
+    pub line: String,
+}
+
+impl LogEvent {
+    /// Parses `<6>2026-12-22T05:27:04.364777+00:00 LINE`.
+    fn parse(raw: &[u8]) -> Option<Self> {
+        let raw = String::from_utf8_lossy(raw);
+        let (prefix, line) = raw.trim_end().split_once(' ')?;
+        Some(Self {
+            timestamp: prefix.split_once('>')?.1.to_owned(),
+            line: line.to_owned(),
+        })
+    }
+}
+
+impl Inspector {
+    /// Sends HAProxy's `ring@buf0` log to `lines`, starting after the timestamp `last`.
+    ///
+    /// Old processes are followed until their last client disconnects. This keeps each one alive a few seconds longer,
+    /// because it retains idle server connections. Returns when the receiver or the [`super::Proxy`] is dropped.
+    pub async fn follow_logs(&self, mut last: String, lines: mpsc::Sender<LogEvent>) {
+        let mut serving = self.watch_active();
+        let mut followed = None;
+        let mut following = JoinSet::new();
+        loop {
+            let current = serving.borrow_and_update().clone();
+            if let Some(current) = current.filter(|current| followed != Some(current.process)) {
+                followed = Some(current.process);
+                let follower = LogFollower {
+                    process: current.process,
+                    socket: current.socket,
+                    serving: self.watch_active(),
+                    // Only the first process can have lines that were already delivered.
+                    last: std::mem::take(&mut last),
+                    lines: lines.clone(),
+                };
+                following.spawn(follower.follow());
+            }
+            tokio::select! {
+                changed = serving.changed() => if changed.is_err() { return },
+                Some(_) = following.join_next() => {}
+                () = lines.closed() => return,
+            }
+        }
+    }
+}
+
+/// Follows the log of one process.
+struct LogFollower {
+    process: ProcessId,
+    socket: PathBuf,
+    serving: watch::Receiver<Option<ActiveProcess>>,
+    /// The timestamp of the last line delivered.
+    last: String,
+    lines: mpsc::Sender<LogEvent>,
+}
+
+impl LogFollower {
+    async fn follow(mut self) {
+        while self.process.is_alive() {
+            match self.forward_lines().await {
+                Ok(()) => return,
+                Err(error) => tracing::debug!(%error, "HAProxy's log stream was interrupted"),
+            }
+            sleep(POLL_INTERVAL).await;
+        }
+    }
+
+    /// Forwards log lines until the process has served its last client or the receiver is dropped.
+    async fn forward_lines(&mut self) -> io::Result<()> {
+        let mut stream = UnixStream::connect(&self.socket).await?;
+        stream.write_all(FOLLOW_COMMAND).await?;
+        let mut stream = BufReader::new(stream);
+        let mut buffer = Vec::new();
+        let mut idle_checks = interval_at(Instant::now() + POLL_INTERVAL, POLL_INTERVAL);
+        let mut is_idle = false;
+        // HAProxy first replays lines that may already have been delivered. Timestamps are compared only during the
+        // replay, because threads log out of order and the clock can be set back.
+        let mut is_replaying = !self.last.is_empty();
+        loop {
+            tokio::select! {
+                read = stream.read_until(b'\n', &mut buffer) => {
+                    if read? == 0 {
+                        return Err(io::ErrorKind::UnexpectedEof.into());
+                    }
+                    let logged = LogEvent::parse(&buffer);
+                    buffer.clear();
+                    is_idle = false;
+                    let Some(logged) = logged else { continue };
+                    is_replaying &= logged.timestamp <= self.last;
+                    if is_replaying {
+                        continue;
+                    }
+                    self.last.clone_from(&logged.timestamp);
+                    if self.lines.send(logged).await.is_err() {
+                        return Ok(());
+                    }
+                }
+                _ = idle_checks.tick() => {
+                    is_replaying = false;
+                    // An old process does not exit while this connection is open.
+                    if is_idle && self.is_done() {
+                        return Ok(());
+                    }
+                    is_idle = true;
+                }
+            }
+        }
+    }
+
+    fn is_done(&self) -> bool {
+        let serving = self
+            .serving
+            .borrow()
+            .as_ref()
+            .map(|serving| serving.process);
+        serving != Some(self.process) && client_connection_counts(&[self.process]).iter().sum::<u32>() == 0
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use tokio::io::AsyncReadExt as _;
+    use tokio::net::UnixListener;
+
+    use super::*;
+
+    /// Returns the lines forwarded from `output` when lines up to the timestamp `last` were already delivered.
+    async fn forwarded(last: &str, output: &[u8]) -> Vec<String> {
+        let directory = tempfile::tempdir().unwrap();
+        let socket = directory.path().join("s");
+        let listener = UnixListener::bind(&socket).unwrap();
+        let (lines, mut logged) = mpsc::channel(10);
+        let mut follower = LogFollower {
+            process: ProcessId::of(std::process::id()).unwrap(),
+            socket,
+            serving: watch::channel(None).1,
+            last: last.to_owned(),
+            lines,
+        };
+        let serve = async {
+            let (mut haproxy, _) = listener.accept().await.unwrap();
+            haproxy.read_exact(&mut [0; FOLLOW_COMMAND.len()]).await.unwrap();
+            haproxy.write_all(output).await.unwrap();
+        };
+        let (result, ()) = tokio::join!(follower.forward_lines(), serve);
+        assert_eq!(result.unwrap_err().kind(), io::ErrorKind::UnexpectedEof);
+        drop(follower);
+        let mut received = Vec::new();
+        while let Some(logged) = logged.recv().await {
+            received.push(logged.line);
+        }
+        received
+    }
+
+    #[tokio::test]
+    async fn skips_only_already_delivered_lines() {
+        let output = b"\n<6>05:01 a\n<6>05:02 b\n<6>05:04 c\n<6>05:04 d\n<6>05:03 e\n";
+        assert_eq!(forwarded("", output).await, ["a", "b", "c", "d", "e"]);
+        assert_eq!(forwarded("05:02", output).await, ["c", "d", "e"]);
+    }
+
+    #[test]
+    fn parses_timestamp_and_line() {
+        let raw = b"<6>2026-12-22T05:27:04.364777+00:00 {\"a\":\"b c\"}\n";
+        let event = LogEvent::parse(raw).unwrap();
+        assert_eq!(event.timestamp, "2026-12-22T05:27:04.364777+00:00");
+        assert_eq!(event.line, "{\"a\":\"b c\"}");
+        for invalid in [&b"\n"[..], b"No such event sink\n", b"<6>x\n"] {
+            assert_eq!(LogEvent::parse(invalid), None);
+        }
+    }
+}

@@ -1,0 +1,213 @@
+//! Preserves the state of servers that an operator took out of service before the agent took over HAProxy.
+//!
+//! A running agent reverts external changes as drift. At a takeover, however, it cannot know why a server was drained
+//! or disabled. The server therefore keeps its state until an operator changes it through HAProxy or hafleet.
+
+use std::collections::BTreeMap;
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+
+use parking_lot::Mutex;
+
+use super::Proxy;
+use super::adopt::ActiveProcess;
+use crate::files;
+use crate::plan::ServerRef;
+use crate::render::{Prelude, RenderedConfig, servers_in_text};
+use crate::runtime::{AdminState, RuntimeSocket, ServerState, ServersState, SocketLocator, first_responsive};
+use crate::text;
+
+/// The manually set admin state of each such server. It is cheap to clone, and clones share their state.
+#[derive(Debug, Clone, Default)]
+pub struct ManualStates(Arc<Mutex<BTreeMap<String, AdminState>>>);
+
+impl ManualStates {
+    pub(super) fn new(servers: BTreeMap<String, AdminState>) -> Self {
+        Self(Arc::new(Mutex::new(servers)))
+    }
+
+    /// Returns the states by `BACKEND/SERVER`.
+    pub fn servers(&self) -> BTreeMap<String, AdminState> {
+        self.0.lock().clone()
+    }
+
+    /// Adds manual states that were discovered by other means than the runtime socket.
+    pub fn add(&self, servers: BTreeMap<String, AdminState>) {
+        self.0.lock().extend(servers);
+    }
+
+    /// Forgets the server `name` of `backend`, because an operator has requested a new state for it.
+    pub fn release(&self, backend: &str, name: &str) {
+        self.0
+            .lock()
+            .remove(&ServerRef::new(backend, name).to_string());
+    }
+
+    /// Overrides the admin states in `rendered` with the manual states.
+    pub(super) fn apply_to(&self, rendered: &mut RenderedConfig) {
+        for (target, admin) in self.servers() {
+            if let Some((backend, server)) = target.split_once('/') {
+                rendered.set_admin(backend, server, admin);
+            }
+        }
+    }
+}
+
+impl Proxy {
+    /// Updates the manual states, and should be called before rendering. During a takeover it imports the servers that
+    /// are out of service. Afterwards it forgets those that were put back into service externally.
+    pub async fn sync_manual_states(&mut self) {
+        let manual_states = self.inspector.manual_states().clone();
+        if self.has_taken_over {
+            if manual_states.0.lock().is_empty() {
+                return;
+            }
+            if let Some(states) = self.query_server_states().await {
+                manual_states.0.lock().retain(|target, _| {
+                    let is_ready = states.get_target(target).is_some_and(is_in_service);
+                    if is_ready {
+                        tracing::info!(server = target, "server was put back into service manually");
+                    }
+                    !is_ready
+                });
+            }
+            return;
+        }
+        let imported = match self.inspector.live_process() {
+            Some(current) => self.manual_states_of_managed(&current).await,
+            None if self.was_applied => BTreeMap::new(),
+            None => self.manual_states_of_unmanaged().await,
+        };
+        // The takeover is not complete until the first apply, and operators may still change states before then.
+        self.has_taken_over = self.was_applied;
+        let mut states_by_server = manual_states.0.lock();
+        for (target, admin) in imported {
+            if states_by_server.insert(target.clone(), admin) != Some(admin) {
+                let state = admin.as_str();
+                tracing::warn!(
+                    server = target,
+                    state,
+                    "server was taken out of service manually and keeps that state; run `hafleet \
+                     server ready` to restore it"
+                );
+            }
+        }
+    }
+
+    /// Forgets the manual states of servers that `rendered` does not contain or disables itself.
+    pub(super) fn prune_manual_states(&mut self, rendered: &RenderedConfig) {
+        self.has_taken_over = true;
+        let manual_states = self.inspector.manual_states();
+        manual_states.0.lock().retain(|target, _| {
+            let is_target =
+                |backend: &str, name: &str| ServerRef::new(backend, name).to_string() == *target;
+            let mut raw_servers = rendered.raw_servers().iter();
+            rendered
+                .servers()
+                .any(|server| is_target(&server.backend, &server.name))
+                || raw_servers.any(|server| {
+                    is_target(&server.backend, &server.name) && server.configured_state == AdminState::Ready
+                })
+        });
+    }
+
+    /// Returns the servers of a managed HAProxy that were taken out of service externally.
+    async fn manual_states_of_managed(&self, current: &ActiveProcess) -> BTreeMap<String, AdminState> {
+        // After an interrupted apply, the states may be hafleet's own doing.
+        let Some(states) = self.query_server_states().await.filter(|_| !self.was_interrupted) else {
+            return BTreeMap::new();
+        };
+        let Some(applied) = &current.applied else {
+            return out_of_service(states.iter());
+        };
+        let external = states.iter().filter(|state| {
+            let target = ServerRef::new(&state.backend, &state.name).to_string();
+            applied.may_have_server(&state.backend, &state.name)
+                && applied.admin.get(&target) != Some(&state.admin())
+                && !state.is_disabled_in_config()
+        });
+        out_of_service(external)
+    }
+
+    /// Returns the out-of-service servers of an HAProxy that hafleet does not manage yet. If it cannot be queried, they
+    /// are read from its configuration and server state files.
+    async fn manual_states_of_unmanaged(&self) -> BTreeMap<String, AdminState> {
+        if let Some((_, socket)) = self.unmanaged_haproxy().await
+            && let Ok(states) = socket.servers_state().await
+        {
+            return out_of_service(states.iter());
+        }
+        let Some(config) = self.unmanaged_config() else {
+            return BTreeMap::new();
+        };
+        let raw_servers = servers_in_text(&config).into_iter();
+        let raw_servers = raw_servers.filter(|server| server.configured_state != AdminState::Ready);
+        let mut manual_states: BTreeMap<_, _> = raw_servers
+            .map(|server| {
+                let target = ServerRef::new(&server.backend, &server.name);
+                (target.to_string(), server.configured_state)
+            })
+            .collect();
+        for path in state_files(&config) {
+            let text = files::read(&path).ok().flatten().unwrap_or_default();
+            if let Ok(states) = ServersState::parse(&text) {
+                manual_states.extend(out_of_service(states.iter()));
+            }
+        }
+        manual_states
+    }
+
+    /// Returns the service's existing configuration, which hafleet does not manage yet.
+    fn unmanaged_config(&self) -> Option<String> {
+        let config = self.inspector.files().read_config().ok().flatten();
+        config.filter(|_| self.inspector.settings().process.is_service())
+    }
+
+    /// Returns the configuration and a responsive runtime socket of the unmanaged HAProxy, if it is running and has
+    /// one.
+    pub(super) async fn unmanaged_haproxy(&self) -> Option<(String, RuntimeSocket)> {
+        let config = self.unmanaged_config().filter(|_| !self.managed_processes().is_empty())?;
+        let locator = SocketLocator {
+            master: self.inspector.settings().master_socket.as_deref(),
+            shares_network: !self.inspector.is_in_another_network(),
+            resolve_path: |path: &Path| self.inspector.host_path(path),
+        };
+        // Skip the sockets in hafleet's prelude.
+        let body = Prelude::split_file(&config).map_or(config.as_str(), |(_, body)| body);
+        let socket = first_responsive(locator.sockets(body)).await?;
+        Some((config, socket))
+    }
+
+    async fn query_server_states(&self) -> Option<ServersState> {
+        let current = self.inspector.live_process()?;
+        let states = RuntimeSocket::new(&current.socket).servers_state().await;
+        states.ok()
+    }
+}
+
+fn is_in_service(state: &ServerState) -> bool {
+    state.admin() == AdminState::Ready
+}
+
+fn out_of_service<'a>(
+    states: impl Iterator<Item = &'a ServerState>,
+) -> BTreeMap<String, AdminState> {
+    let disabled = states.filter(|state| !is_in_service(state));
+    disabled.map(|state| {
+        let target = ServerRef::new(&state.backend, &state.name);
+        (target.to_string(), state.admin())
+    })
+    .collect()
+}
+
+/// Returns the `server-state-file` paths in `config`, except for hafleet's own.
+fn state_files(config: &str) -> Vec<PathBuf> {
+    let body = Prelude::split_file(config).map_or(config, |(_, body)| body);
+    let paths = body
+        .lines()
+        .filter_map(|line| match text::split(line).as_slice() {
+            [keyword, path, ..] if keyword == "server-state-file" => Some(PathBuf::from(path)),
+            _ => None,
+        });
+    paths.filter(|path| path.is_absolute()).collect()
+}

@@ -1,0 +1,228 @@
+//! Tracks old processes, which were soft-stopped by a reload and are draining their connections.
+
+use std::time::{Duration, Instant};
+
+use rustix::process::Signal;
+
+use crate::process::{ProcessId, client_connection_counts};
+
+/// The number of old processes above which a warning is logged, because each holds its memory while clients remain.
+/// Only `hard-stop-after` limits their lifetime.
+const WARNING_THRESHOLD: usize = 10;
+
+/// How long a process may outlive `hard-stop-after` before it gets SIGTERM. It gets SIGKILL after the same period
+/// again.
+const GRACE_PERIOD: Duration = Duration::from_secs(10);
+
+/// A soft-stopped process that still has connections.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct OldProcess {
+    pub pid: u32,
+    /// The time since this agent soft-stopped the process, even if an earlier agent did so too.
+    pub age: Duration,
+    /// The number of established client TCP connections.
+    pub connections: u32,
+}
+
+#[derive(Debug, Clone, Copy)]
+struct RetiredProcess {
+    generation: u64,
+    process: ProcessId,
+    stopped_at: Instant,
+    /// The `hard-stop-after` of the process's configuration.
+    limit: Option<Duration>,
+}
+
+/// The old processes, oldest first.
+#[derive(Debug, Default)]
+pub(super) struct OldProcesses {
+    processes: Vec<RetiredProcess>,
+}
+
+impl OldProcesses {
+    /// Tracks a soft-stopped process that should exit within `limit`.
+    pub(super) fn add(&mut self, process: ProcessId, generation: u64, limit: Option<Duration>) {
+        if self.contains(process) {
+            return;
+        }
+        self.processes.push(RetiredProcess {
+            generation,
+            process,
+            stopped_at: Instant::now(),
+            limit,
+        });
+        self.processes.sort_by_key(|old| (old.generation, old.process));
+        if self.processes.len() > WARNING_THRESHOLD {
+            let count = self.processes.len();
+            tracing::warn!(
+                count,
+                "many old processes are draining connections; `hard_stop_after` limits their lifetime"
+            );
+        }
+    }
+
+    pub(super) fn contains(&self, process: ProcessId) -> bool {
+        self.processes.iter().any(|old| old.process == process)
+    }
+
+    /// Forgets processes that have exited, and signals those that are overdue.
+    pub(super) fn reap(&mut self) {
+        self.processes.retain(|old| is_running_or_reap(old.process));
+        for old in &self.processes {
+            let Some(signal) = overdue_signal(old.stopped_at.elapsed(), old.limit) else {
+                continue;
+            };
+            let pid = old.process.pid;
+            tracing::warn!(
+                pid,
+                ?signal,
+                "terminating an old process that has exceeded hard-stop-after"
+            );
+            let _ = old.process.signal(signal);
+        }
+    }
+
+    pub(super) fn count(&self) -> u32 {
+        u32::try_from(self.processes.len()).unwrap_or(u32::MAX)
+    }
+
+    /// Returns the live old processes with their connection counts, oldest first.
+    pub(super) fn list(&self) -> Vec<OldProcess> {
+        let alive = self.processes.iter().filter(|old| old.process.is_alive());
+        let alive: Vec<_> = alive.collect();
+        let processes: Vec<_> = alive.iter().map(|old| old.process).collect();
+        let counted = alive.iter().zip(client_connection_counts(&processes));
+        let listed = counted.map(|(old, connections)| OldProcess {
+            pid: old.process.pid,
+            age: old.stopped_at.elapsed(),
+            connections,
+        });
+        listed.collect()
+    }
+
+    pub(super) fn generations(&self) -> impl Iterator<Item = u64> {
+        self.processes.iter().map(|old| old.generation)
+    }
+
+    /// Waits for all processes to exit, and kills those that remain after `grace`.
+    pub(super) async fn shut_down(&mut self, grace: Duration) {
+        if tokio::time::timeout(grace, self.wait_for_exit()).await.is_ok() {
+            return;
+        }
+        for old in &self.processes {
+            let _ = old.process.signal(Signal::KILL);
+        }
+        let _ = tokio::time::timeout(Duration::from_secs(5), self.wait_for_exit()).await;
+    }
+
+    async fn wait_for_exit(&mut self) {
+        let mut interval = tokio::time::interval(Duration::from_millis(5));
+        loop {
+            self.processes.retain(|old| is_running_or_reap(old.process));
+            if self.processes.is_empty() {
+                return;
+            }
+            interval.tick().await;
+        }
+    }
+}
+
+/// Returns the signal to send to a process of `age` that should have exited after `limit`.
+fn overdue_signal(age: Duration, limit: Option<Duration>) -> Option<Signal> {
+    let limit = limit?;
+    if age > limit.saturating_add(2 * GRACE_PERIOD) {
+        return Some(Signal::KILL);
+    }
+    (age > limit.saturating_add(GRACE_PERIOD)).then_some(Signal::TERM)
+}
+
+/// Returns the last `hard-stop-after` in `config` (Configuration Manual, section 3.1).
+pub(super) fn hard_stop_after(config: &str) -> Option<Duration> {
+    let mut spans = config.lines().rev().filter_map(|line| {
+        let mut words = line.split_whitespace();
+        (words.next() == Some("hard-stop-after")).then(|| words.next().and_then(parse_duration))
+    });
+    spans.next().flatten().filter(|limit| !limit.is_zero())
+}
+
+/// Parses HAProxy's time format (Configuration Manual, section 2.5): a number with the unit `us`, `ms`, `s`, `m`, `h`
+/// or `d`. The default unit is milliseconds.
+fn parse_duration(word: &str) -> Option<Duration> {
+    let word = word.trim_matches(['\'', '"']);
+    let end = word
+        .find(|c: char| !c.is_ascii_digit())
+        .unwrap_or(word.len());
+    let number: u64 = word.get(..end)?.parse().ok()?;
+    let seconds = |unit_seconds: u64| number.checked_mul(unit_seconds).map(Duration::from_secs);
+    match word.get(end..)? {
+        "us" => Some(Duration::from_micros(number)),
+        "" | "ms" => Some(Duration::from_millis(number)),
+        "s" => seconds(1),
+        "m" => seconds(60),
+        "h" => seconds(3_600),
+        "d" => seconds(86_400),
+        _ => None,
+    }
+}
+
+/// Returns whether `process` is still running, and reaps it otherwise.
+fn is_running_or_reap(process: ProcessId) -> bool {
+    let is_alive = process.is_alive();
+    if !is_alive {
+        process.reap();
+    }
+    is_alive
+}
+
+#[cfg(test)]
+mod tests {
+    use std::process::Command;
+
+    use super::*;
+
+    #[tokio::test]
+    async fn number_of_old_processes_is_unlimited() {
+        let mut old = OldProcesses::default();
+        let mut children = Vec::new();
+        for generation in 0..12 {
+            let child = Command::new("sleep").arg("60").spawn().unwrap();
+            old.add(ProcessId::of(child.id()).unwrap(), generation, None);
+            children.push(child);
+        }
+        old.reap();
+        assert_eq!((old.list().len(), old.count()), (12, 12));
+        children[0].kill().unwrap();
+        children[0].wait().unwrap();
+        old.reap();
+        assert_eq!(old.generations().next(), Some(1));
+        old.shut_down(Duration::ZERO).await;
+        assert_eq!(old.count(), 0);
+    }
+
+    #[test]
+    fn overdue_processes_are_signalled() {
+        let s = Duration::from_secs;
+        assert_eq!(overdue_signal(s(10_000), None), None);
+        assert_eq!(overdue_signal(s(69), Some(s(60))), None);
+        assert_eq!(overdue_signal(s(71), Some(s(60))), Some(Signal::TERM));
+        assert_eq!(overdue_signal(s(81), Some(s(60))), Some(Signal::KILL));
+        assert_eq!(overdue_signal(s(81), Some(Duration::MAX)), None);
+    }
+
+    #[test]
+    fn parses_hard_stop_after() {
+        let parse = |text: &str| hard_stop_after(&format!("global\n    {text}\ndefaults\n"));
+        assert_eq!(
+            parse("hard-stop-after 600000ms"),
+            Some(Duration::from_secs(600))
+        );
+        assert_eq!(parse("hard-stop-after 10m"), Some(Duration::from_secs(600)));
+        assert_eq!(
+            parse("hard-stop-after 1500"),
+            Some(Duration::from_millis(1_500))
+        );
+        assert_eq!(parse("maxconn 5"), None);
+        assert_eq!(parse("hard-stop-after 0s"), None);
+        assert_eq!(parse("hard-stop-after 99999999999999999999d"), None);
+    }
+}

@@ -1,0 +1,172 @@
+//! Queries the runtime state of a process for the planner.
+
+use std::collections::BTreeMap;
+use std::path::Path;
+use std::sync::atomic::{AtomicUsize, Ordering};
+
+use hafleet_statistics::Row;
+
+use super::adopt::ActiveProcess;
+use crate::certificates::InstalledCertificate;
+use crate::files::Files;
+use crate::plan::{
+    FrontendState, AppliedConfig, RuntimeState, RunningFrontend, RunningCrtList, RunningMap, ServerRef,
+};
+use crate::render::RenderedConfig;
+use crate::runtime::{RuntimeError, RuntimeSocket, ServersState};
+
+/// The number of unchanged certificates verified per query. Successive queries rotate through all of them.
+const CERTIFICATES_PER_QUERY: usize = 32;
+
+/// Queries everything that a plan for `rendered` compares, and the fingerprints of the files in `certificates`. With
+/// 10,000 servers this takes several milliseconds.
+pub(super) async fn query(
+    current: &ActiveProcess,
+    rendered: &RenderedConfig,
+    files: &Files,
+    certificates: &[&str],
+) -> Result<RuntimeState, RuntimeError> {
+    let socket = RuntimeSocket::new(&current.socket);
+    let info = socket.info().await?;
+    let has_servers = !rendered.backends().is_empty() || !rendered.raw_servers().is_empty();
+    let servers = if !has_servers {
+        ServersState::default()
+    } else {
+        socket.servers_state().await?
+    };
+    let frontends = socket.frontends().await?;
+    let frontends = frontends.rows().map(|row| RunningFrontend {
+        name: row.proxy().to_owned(),
+        state: FrontendState::from_status(row.status()),
+        limit: session_limit(row),
+    });
+    // A frontend is not open if all of its binds were omitted, and that is not drift.
+    let is_complete = current.omitted.is_empty();
+    let frontends = frontends.filter(|frontend| is_complete || frontend.state == FrontendState::Open);
+    let has_dynamic_backends = current
+        .applied
+        .as_ref()
+        .is_some_and(|applied| applied.has_dynamic_backends());
+    let backends = match has_dynamic_backends {
+        true => Some(socket.backends().await?),
+        false => None,
+    };
+    Ok(RuntimeState {
+        backends,
+        version: info.version.parse().unwrap_or(crate::Version::OLDEST),
+        applied: current.applied.clone(),
+        servers,
+        maps: maps(&socket, rendered, files).await?,
+        slow_starts: current.slow_starts.clone(),
+        frontends: frontends.collect(),
+        server_limits: server_limits(&socket, current, rendered).await?,
+        lowered_maxconn: info.lowered_maxconn(),
+        certificates: socket.certificate_fingerprints(certificates).await?,
+        certificate_lists: certificate_lists(&socket, rendered, files).await?,
+        attached_files: Vec::new(),
+    })
+}
+
+/// Queries the certificate lists of `rendered`, whichever map directory they were loaded from.
+async fn certificate_lists(
+    socket: &RuntimeSocket,
+    rendered: &RenderedConfig,
+    files: &Files,
+) -> Result<BTreeMap<String, RunningCrtList>, RuntimeError> {
+    let mut lists = BTreeMap::new();
+    if rendered.certificate_lists().is_empty() {
+        return Ok(lists);
+    }
+    let root = files.maps_root();
+    for path in socket.certificate_lists().await? {
+        let list_path = Path::new(&path);
+        let mut desired = rendered.certificate_lists().iter();
+        if let Some(list) = desired.find(|list| list_path.starts_with(&root) && list.matches_path(list_path))
+            && let Some(files) = socket.certificates_in(&path).await?
+        {
+            lists.insert(list.name.clone(), RunningCrtList { path, files });
+        }
+    }
+    Ok(lists)
+}
+
+/// Selects the certificates to query: those that have changed or, if there are none, a rotating sample, so that
+/// external replacements are eventually detected.
+pub(super) fn certificates_to_query<'r>(
+    rendered: &'r RenderedConfig,
+    applied: Option<&AppliedConfig>,
+) -> Vec<&'r str> {
+    static NEXT_OFFSET: AtomicUsize = AtomicUsize::new(0);
+    let is_applied = |held: &&InstalledCertificate| {
+        let applied_digest = applied.and_then(|applied| applied.certificates.get(held.path()));
+        applied_digest == Some(&held.digest())
+    };
+    let certificates = rendered.certificates().iter();
+    let (unchanged, changed): (Vec<_>, Vec<_>) = certificates.partition(is_applied);
+    if !changed.is_empty() {
+        return changed.into_iter().map(InstalledCertificate::path).collect();
+    }
+    let count = unchanged.len();
+    let first = NEXT_OFFSET.fetch_add(CERTIFICATES_PER_QUERY, Ordering::Relaxed) % count.max(1);
+    let rotated = unchanged.into_iter().cycle().skip(first);
+    let sample = rotated.take(count.min(CERTIFICATES_PER_QUERY));
+    sample.map(InstalledCertificate::path).collect()
+}
+
+/// Queries the `maxconn` of each server. This is the slowest query, so it is skipped unless the desired or applied
+/// configuration has a limit.
+async fn server_limits(
+    socket: &RuntimeSocket,
+    current: &ActiveProcess,
+    rendered: &RenderedConfig,
+) -> Result<BTreeMap<ServerRef, u32>, RuntimeError> {
+    let had_limits = current.applied.as_ref().is_some_and(|applied| applied.has_limits);
+    if !had_limits && rendered.servers().all(|server| server.maxconn.is_none()) {
+        return Ok(BTreeMap::new());
+    }
+    let servers = socket.servers_stat().await?;
+    let limits = servers.rows().filter_map(|row| {
+        let target = ServerRef::new(row.proxy(), row.service());
+        Some((target, session_limit(row)?))
+    });
+    Ok(limits.collect())
+}
+
+/// Returns the session limit in `row`, or `None` if there is no limit.
+fn session_limit(row: Row<'_>) -> Option<u32> {
+    row.field("slim")?.parse().ok()
+}
+
+/// Queries the route maps of `rendered` by name, whichever map directory they were loaded from.
+async fn maps(
+    socket: &RuntimeSocket,
+    rendered: &RenderedConfig,
+    files: &Files,
+) -> Result<BTreeMap<String, RunningMap>, RuntimeError> {
+    let mut maps = BTreeMap::new();
+    for (name, id) in map_ids(socket, rendered, files).await? {
+        let entries = socket.map(id).await?;
+        maps.insert(name, RunningMap { id, entries });
+    }
+    Ok(maps)
+}
+
+/// Queries the IDs of the route maps of `rendered`, by name.
+pub(super) async fn map_ids(
+    socket: &RuntimeSocket,
+    rendered: &RenderedConfig,
+    files: &Files,
+) -> Result<BTreeMap<String, u32>, RuntimeError> {
+    if rendered.maps().is_empty() {
+        return Ok(BTreeMap::new());
+    }
+    let root = files.maps_root();
+    let loaded = socket.maps().await?;
+    let ids = rendered.maps().iter().filter_map(|map| {
+        let name = map.file_name();
+        let is_match = |path: &Path| path.starts_with(&root) && path.ends_with(&name);
+        let matching = loaded.iter().find(|loaded| is_match(&loaded.path))?;
+        Some((map.name.clone(), matching.id))
+    });
+    Ok(ids.collect())
+}

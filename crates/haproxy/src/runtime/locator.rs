@@ -1,0 +1,118 @@
+//! Finds the runtime sockets of an HAProxy that hafleet did not configure.
+
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, UdpSocket};
+use std::path::{Path, PathBuf};
+
+use hafleet_model::with_causes;
+
+use super::RuntimeSocket;
+use crate::text::{parse_socket_address, split};
+
+/// The information needed, besides the configuration, to locate a process's runtime sockets.
+pub(crate) struct SocketLocator<'a, F> {
+    /// The master CLI socket (`-S`), if there is one.
+    pub(crate) master: Option<&'a Path>,
+    /// Whether HAProxy is in the same network namespace as this process.
+    pub(crate) shares_network: bool,
+    /// Translates a path in HAProxy's file system to one that this process can open.
+    pub(crate) resolve_path: F,
+}
+
+impl<F: Fn(&Path) -> PathBuf> SocketLocator<'_, F> {
+    /// Returns the `stats socket`s of the configuration `text` in order, followed by the master CLI.
+    pub(crate) fn sockets(&self, text: &str) -> Vec<RuntimeSocket> {
+        let configured = text
+            .lines()
+            .filter_map(|line| match split(line).as_slice() {
+                [first, second, address, ..] if first == "stats" && second == "socket" => {
+                    self.socket_at(address)
+                }
+                _ => None,
+            });
+        let master = self
+            .master
+            .map(|path| RuntimeSocket::via_master((self.resolve_path)(path)));
+        configured.chain(master).collect()
+    }
+
+    fn socket_at(&self, address: &str) -> Option<RuntimeSocket> {
+        let path = address.strip_prefix("unix@").unwrap_or(address);
+        if path.starts_with('/') {
+            return Some(RuntimeSocket::new((self.resolve_path)(Path::new(path))));
+        }
+        let (address, port) = parse_socket_address(address).filter(|_| self.shares_network)?;
+        let address = match address.is_unspecified() {
+            true => Ipv4Addr::LOCALHOST.into(),
+            false => address,
+        };
+        is_local_address(address).then(|| RuntimeSocket::tcp(SocketAddr::new(address, port)))
+    }
+}
+
+/// Returns whether `address` is currently assigned to this machine. HAProxy may bind a VIP that another node holds, in
+/// which case that node would respond.
+pub(crate) fn is_local_address(address: IpAddr) -> bool {
+    let any = match address {
+        IpAddr::V4(_) => Ipv4Addr::UNSPECIFIED.into(),
+        IpAddr::V6(_) => Ipv6Addr::UNSPECIFIED.into(),
+    };
+    // Connecting a UDP socket sends nothing but selects a source address, which equals the destination only if the
+    // destination is local.
+    let source = || {
+        let socket = UdpSocket::bind(SocketAddr::new(any, 0)).ok()?;
+        socket.connect((address, 9)).ok()?;
+        Some(socket.local_addr().ok()?.ip())
+    };
+    address.is_loopback() || address == any || source() == Some(address)
+}
+
+/// Returns the first of `sockets` that responds.
+pub(crate) async fn first_responsive(sockets: Vec<RuntimeSocket>) -> Option<RuntimeSocket> {
+    for socket in sockets {
+        match socket.info().await {
+            Ok(_) => return Some(socket),
+            Err(error) => {
+                tracing::debug!(path = %socket.path().display(), error = %with_causes(&error), "skipping an unresponsive runtime socket");
+            }
+        }
+    }
+    None
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn finds_sockets_in_all_address_formats() {
+        let text = "global\n stats socket /run/a.sock mode 660\n stats socket ipv4@127.0.0.1:9\n stats timeout 30s\n \
+                    stats socket \"unix@/run/b.sock\"\n stats socket :10 level admin\n# stats socket /run/c.sock\n \
+                    stats socket fd@3\n";
+        let locator = |shares_network| SocketLocator {
+            master: Some(Path::new("/run/master.sock")),
+            shares_network,
+            resolve_path: |path: &Path| Path::new("/there").join(path.strip_prefix("/").unwrap()),
+        };
+        let paths = |shares_network| -> Vec<_> {
+            let sockets = locator(shares_network).sockets(text).into_iter();
+            sockets
+                .map(|socket| socket.path().display().to_string())
+                .collect()
+        };
+        let files = [
+            "/there/run/a.sock",
+            "/there/run/b.sock",
+            "/there/run/master.sock",
+        ];
+        assert_eq!(paths(false), files);
+        let all = [files[0], "127.0.0.1:9", files[1], "127.0.0.1:10", files[2]];
+        assert_eq!(paths(true), all);
+    }
+
+    #[test]
+    fn remote_address_is_not_local() {
+        assert!(is_local_address("127.0.0.2".parse().unwrap()));
+        // An address reserved for documentation (RFC 5737).
+        assert!(!is_local_address("192.0.2.77".parse().unwrap()));
+    }
+}

@@ -1,0 +1,108 @@
+//! Resource limits of a sandboxed child, and the interpretation of its exit status.
+
+use std::fmt;
+use std::os::unix::process::ExitStatusExt as _;
+use std::process::ExitStatus;
+
+use rustix::process::Signal;
+use serde::{Deserialize, Serialize};
+
+use super::EXIT_SETUP_FAILED;
+
+#[derive(Debug, Clone, Copy, Serialize, Deserialize)]
+pub(crate) struct ResourceLimits {
+    /// Address space, in bytes.
+    pub(crate) memory: u64,
+    /// CPU time, in seconds.
+    pub(crate) time: u64,
+}
+
+/// The reason why a child exited.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(crate) enum ExitReason {
+    /// The child exited normally, with any status of its own.
+    Normal,
+    /// The child could not restrict itself or perform the request. Contains its error message.
+    SetupFailed(String),
+    /// The child was killed at a resource limit. Contains a message that names the limit.
+    LimitExceeded(String),
+}
+
+impl ExitReason {
+    /// Classifies the exit `status` of a child that ran under `limits` and wrote `stderr`.
+    pub(crate) fn classify(status: ExitStatus, stderr: &str, limits: ResourceLimits) -> Self {
+        if status.code() == Some(EXIT_SETUP_FAILED.into()) {
+            return Self::SetupFailed(stderr.trim().to_owned());
+        }
+        let Some(signal) = status.signal() else {
+            return Self::Normal;
+        };
+        let is_one_of = |signals: &[Signal]| signals.iter().any(|other| other.as_raw() == signal);
+        if is_one_of(&[Signal::XCPU, Signal::KILL]) {
+            let time = limits.time;
+            return Self::LimitExceeded(format!(
+                "exceeded the limit of {time} s of CPU time and was terminated"
+            ));
+        }
+        let memory = limits.memory >> 20;
+        Self::LimitExceeded(match stderr {
+            stderr if stderr.contains("memory allocation of") => format!(
+                "exceeded the limit of {memory} MiB of memory and was terminated"
+            ),
+            stderr if stderr.contains("overflowed its stack") => format!(
+                "nested too deeply: exceeded the limit of {} MiB of stack and was terminated",
+                super::TEMPLATE_STACK_BYTES >> 20
+            ),
+            _ => format!(
+                "nested too deeply or exceeded the limit of {memory} MiB of memory, and was \
+                 terminated (signal {signal})"
+            ),
+        })
+    }
+}
+
+impl fmt::Display for ExitReason {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Self::Normal => f.write_str("the sandbox process exited without a response"),
+            Self::SetupFailed(message) | Self::LimitExceeded(message) => f.write_str(message),
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn message_names_the_exceeded_limit() {
+        let limits = ResourceLimits {
+            memory: 1 << 30,
+            time: 30,
+        };
+        let classify = |status, stderr| ExitReason::classify(ExitStatus::from_raw(status), stderr, limits);
+        let (xcpu, abort) = (Signal::XCPU.as_raw(), Signal::ABORT.as_raw());
+        let cases = [
+            (xcpu, "", "30 s of CPU time"),
+            (
+                abort,
+                "memory allocation of 9 bytes failed",
+                "1024 MiB of memory and was",
+            ),
+            (abort, "thread has overflowed its stack", "256 MiB of stack"),
+            (Signal::SEGV.as_raw(), "", "nested too deeply or exceeded"),
+        ];
+        for (status, stderr, expected) in cases {
+            let ExitReason::LimitExceeded(limit) = classify(status, stderr) else {
+                panic!("{expected}");
+            };
+            assert!(
+                limit.contains(expected) && limit.contains("the limit"),
+                "{limit}"
+            );
+        }
+        assert_eq!(classify(1 << 8, ""), ExitReason::Normal);
+        let failed = i32::from(EXIT_SETUP_FAILED) << 8;
+        assert_eq!(classify(failed, "no\n"), ExitReason::SetupFailed("no".to_owned()));
+    }
+}

@@ -1,0 +1,68 @@
+//! Sets resource limits and drops the user and capabilities of a sandboxed child.
+
+use std::io;
+
+use rustix::process::{Gid, Uid};
+use rustix::process::{Resource, Rlimit, geteuid, getrlimit, setrlimit};
+use rustix::thread::{self, CapabilitySet, CapabilitySets};
+
+use super::ResourceLimits;
+
+/// The conventional UID and GID of `nobody`, which owns no files.
+const NOBODY: u32 = 65_534;
+
+/// Limits memory and CPU time, and forbids writing to files, including core dumps.
+pub(super) fn set_limits(limits: ResourceLimits) -> io::Result<()> {
+    // The soft CPU limit sends SIGXCPU, which can be blocked. The hard limit sends SIGKILL, which cannot
+    // (setrlimit(2)).
+    let rlimits = [
+        (Resource::As, limits.memory, limits.memory),
+        (Resource::Cpu, limits.time, limits.time + 1),
+        (Resource::Core, 0, 0),
+        (Resource::Fsize, 0, 0),
+    ];
+    for (resource, current, maximum) in rlimits {
+        // An inherited hard limit may already be lower.
+        let inherited = getrlimit(resource).maximum.unwrap_or(u64::MAX);
+        let limit = Rlimit {
+            current: Some(current.min(inherited)),
+            maximum: Some(maximum.min(inherited)),
+        };
+        setrlimit(resource, limit)?;
+    }
+    Ok(())
+}
+
+/// Drops all privileges, except that a child of root keeps `CAP_DAC_READ_SEARCH` to read root's files. Programs
+/// executed afterwards cannot gain privileges.
+pub(super) fn drop_privileges() -> io::Result<()> {
+    let read_capability = CapabilitySet::DAC_READ_SEARCH;
+    let may_read = thread::capabilities(None)?.permitted.contains(read_capability);
+    // In a container, root may lack the capability, or other UIDs may be unmapped. The process then stays root without
+    // capabilities, and can still read files that root owns.
+    let is_nobody = may_read && geteuid().is_root() && become_nobody().is_ok();
+    let kept = match is_nobody {
+        true => read_capability,
+        false => CapabilitySet::empty(),
+    };
+    thread::clear_ambient_capability_set()?;
+    let sets = CapabilitySets {
+        effective: kept,
+        permitted: kept,
+        inheritable: kept,
+    };
+    thread::set_capabilities(None, sets)?;
+    if is_nobody {
+        thread::configure_capability_in_ambient_set(read_capability, true)?;
+    }
+    thread::set_no_new_privs(true)?;
+    Ok(())
+}
+
+fn become_nobody() -> rustix::io::Result<()> {
+    let (user, group) = (Uid::from_raw(NOBODY), Gid::from_raw(NOBODY));
+    thread::set_keep_capabilities(true)?;
+    thread::set_thread_groups(&[])?;
+    thread::set_thread_res_gid(group, group, group)?;
+    thread::set_thread_res_uid(user, user, user)
+}

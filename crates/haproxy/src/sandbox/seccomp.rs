@@ -1,0 +1,142 @@
+//! The seccomp filter of a sandboxed child.
+//!
+//! Kernels before 5.13 lack Landlock, so the filter also denies what Landlock denies, as far as system call numbers and
+//! flags allow.
+
+use std::collections::BTreeMap;
+
+use libc::{ENOSYS, EPERM, c_long};
+use seccompiler::{
+    BackendError, BpfProgram, SeccompAction, SeccompCmpArgLen, SeccompCmpOp, SeccompCondition,
+    SeccompFilter, SeccompRule, apply_filter,
+};
+
+/// System calls that reach other processes or machines, start processes, or modify files.
+const FORBIDDEN: &[c_long] = &[
+    libc::SYS_connect,
+    libc::SYS_sendto,
+    libc::SYS_sendmsg,
+    libc::SYS_sendmmsg,
+    libc::SYS_bind,
+    libc::SYS_listen,
+    libc::SYS_kill,
+    libc::SYS_tkill,
+    libc::SYS_rt_sigqueueinfo,
+    libc::SYS_rt_tgsigqueueinfo,
+    libc::SYS_pidfd_send_signal,
+    libc::SYS_ptrace,
+    libc::SYS_process_vm_writev,
+    libc::SYS_io_uring_setup,
+    libc::SYS_unshare,
+    libc::SYS_setns,
+    libc::SYS_mount,
+    libc::SYS_truncate,
+    libc::SYS_fchmod,
+    libc::SYS_fchmodat,
+    libc::SYS_fchown,
+    libc::SYS_fchownat,
+    libc::SYS_linkat,
+    libc::SYS_symlinkat,
+    libc::SYS_unlinkat,
+    libc::SYS_renameat2,
+    libc::SYS_mkdirat,
+    libc::SYS_mknodat,
+];
+
+/// Legacy system calls that only some architectures have.
+#[cfg(target_arch = "x86_64")]
+const FORBIDDEN_LEGACY: &[c_long] = &[
+    libc::SYS_fork,
+    libc::SYS_vfork,
+    libc::SYS_chmod,
+    libc::SYS_chown,
+    libc::SYS_lchown,
+    libc::SYS_link,
+    libc::SYS_symlink,
+    libc::SYS_unlink,
+    libc::SYS_rename,
+    libc::SYS_renameat,
+    libc::SYS_mkdir,
+    libc::SYS_rmdir,
+    libc::SYS_mknod,
+    libc::SYS_creat,
+];
+#[cfg(target_arch = "aarch64")]
+const FORBIDDEN_LEGACY: &[c_long] = &[libc::SYS_renameat];
+#[cfg(not(any(target_arch = "x86_64", target_arch = "aarch64")))]
+const FORBIDDEN_LEGACY: &[c_long] = &[];
+
+#[derive(Debug, thiserror::Error)]
+pub(super) enum FilterError {
+    #[error("failed to build the seccomp filter: {0}")]
+    Build(#[from] BackendError),
+    #[error(
+        "failed to install the seccomp filter: {0}; if a systemd unit restricts the agent, add SystemCallFilter=seccomp"
+    )]
+    Apply(#[from] seccompiler::Error),
+}
+
+/// Installs the filter for this process and the programs that it executes. If `serves_clients`, the process may still
+/// send on connections that it accepts.
+pub(super) fn confine(serves_clients: bool) -> Result<(), FilterError> {
+    for filter in build_filters(serves_clients)? {
+        apply_filter(&filter)?;
+    }
+    Ok(())
+}
+
+fn build_filters(serves_clients: bool) -> Result<[BpfProgram; 2], BackendError> {
+    let mut forbidden: BTreeMap<i64, Vec<SeccompRule>> = FORBIDDEN
+        .iter()
+        .chain(FORBIDDEN_LEGACY)
+        .map(|call| (*call, Vec::new()))
+        .collect();
+    // `clone` creates both threads and processes. Only threads are allowed.
+    let thread = flag_bits(libc::CLONE_THREAD);
+    let not_a_thread = masked_rule(0, thread, 0)?;
+    forbidden.insert(libc::SYS_clone, vec![not_a_thread]);
+    // A process may signal itself, as it does when it aborts.
+    let own_pid = u64::from(std::process::id());
+    let other_process = SeccompCondition::new(0, SeccompCmpArgLen::Dword, SeccompCmpOp::Ne, own_pid)?;
+    forbidden.insert(libc::SYS_tgkill, vec![SeccompRule::new(vec![other_process])?]);
+    if serves_clients {
+        let has_destination = SeccompCondition::new(4, SeccompCmpArgLen::Qword, SeccompCmpOp::Ne, 0)?;
+        forbidden.insert(libc::SYS_sendto, vec![SeccompRule::new(vec![has_destination])?]);
+        // HAProxy 3.3 and later respond with `sendmsg`. The filter cannot inspect its destination, which is in memory,
+        // but a dry-run configuration names none.
+        forbidden.remove(&libc::SYS_sendmsg);
+    }
+    // Opening for writing is allowed because HAProxy opens /dev/null that way. Creating and truncating are not.
+    let [create, truncate] = [flag_bits(libc::O_CREAT), flag_bits(libc::O_TRUNC)];
+    let open_rules = |argument| -> Result<_, BackendError> {
+        Ok(vec![
+            masked_rule(argument, create, create)?,
+            masked_rule(argument, truncate, truncate)?,
+        ])
+    };
+    forbidden.insert(libc::SYS_openat, open_rules(2)?);
+    #[cfg(target_arch = "x86_64")]
+    forbidden.insert(libc::SYS_open, open_rules(1)?);
+    // These calls take their arguments in memory, which a filter cannot inspect. On ENOSYS, libc falls back to the
+    // older calls.
+    let unsupported = [libc::SYS_clone3, libc::SYS_openat2];
+    let unsupported = unsupported.into_iter().map(|call| (call, Vec::new())).collect();
+    Ok([compile(forbidden, EPERM)?, compile(unsupported, ENOSYS)?])
+}
+
+fn flag_bits(flag: i32) -> u64 {
+    u64::from(flag.unsigned_abs())
+}
+
+/// Builds a rule that matches if `argument & mask == value`.
+fn masked_rule(argument: u8, mask: u64, value: u64) -> Result<SeccompRule, BackendError> {
+    let operator = SeccompCmpOp::MaskedEq(mask);
+    let condition = SeccompCondition::new(argument, SeccompCmpArgLen::Dword, operator, value)?;
+    SeccompRule::new(vec![condition])
+}
+
+fn compile(rules: BTreeMap<i64, Vec<SeccompRule>>, error: i32) -> Result<BpfProgram, BackendError> {
+    let deny = SeccompAction::Errno(error.unsigned_abs());
+    let architecture = std::env::consts::ARCH.try_into()?;
+    SeccompFilter::new(rules, SeccompAction::Allow, deny, architecture)?.try_into()
+}

@@ -1,0 +1,118 @@
+//! Continues the slow start of servers across a reload.
+//!
+//! HAProxy (2.6 to 3.x) treats loading a server's state as a state change and restarts its slow start, so frequent
+//! reloads could keep a server at a low weight indefinitely. Instead, the server starts with the effective weight that
+//! it had, and the agent ramps that weight up. If the agent dies meanwhile, the next agent sets the full weight.
+
+use std::collections::BTreeMap;
+use std::time::{Duration, Instant};
+
+use crate::plan::ServerRef;
+use crate::render::{RenderedConfig, RenderedServer};
+
+/// The servers whose weight the agent is ramping up.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub(crate) struct SlowStarts(BTreeMap<ServerRef, WeightRamp>);
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+struct WeightRamp {
+    since: Instant,
+    duration: Duration,
+    weight: u16,
+}
+
+impl WeightRamp {
+    /// Returns the interpolated weight at `now`.
+    fn weight_at(self, now: Instant) -> u16 {
+        let elapsed = now.saturating_duration_since(self.since);
+        if elapsed >= self.duration {
+            return self.weight;
+        }
+        let scaled = u128::from(self.weight) * elapsed.as_millis() / self.duration.as_millis().max(1);
+        u16::try_from(scaled)
+            .unwrap_or(self.weight)
+            .max(self.weight.min(1))
+    }
+}
+
+impl SlowStarts {
+    /// Resumes the slow start of `server`, which came up `elapsed` before `now`, and returns its current weight.
+    /// Returns `None` if the slow start is complete or not configured.
+    pub(crate) fn resume(
+        &mut self,
+        server: &RenderedServer,
+        elapsed: Duration,
+        now: Instant,
+    ) -> Option<u16> {
+        let duration = server.slow_start.filter(|duration| elapsed < *duration)?;
+        let ramp = WeightRamp {
+            since: now.checked_sub(elapsed)?,
+            duration,
+            weight: server.weight,
+        };
+        self.0.insert(ServerRef::for_server(server), ramp);
+        Some(ramp.weight_at(now))
+    }
+
+    /// Returns how long `server` has been in slow start, if the agent is ramping it up.
+    pub(crate) fn elapsed(&self, server: &RenderedServer, now: Instant) -> Option<Duration> {
+        let ramp = self.0.get(&ServerRef::for_server(server))?;
+        Some(now.saturating_duration_since(ramp.since))
+    }
+
+    /// Returns these slow starts with the target weights of `rendered`. Servers that `rendered` lacks, or that no
+    /// longer use slow start, are dropped.
+    pub(crate) fn retarget(&self, rendered: &RenderedConfig) -> Self {
+        let mut slow_starts = Self::default();
+        if self.is_empty() {
+            return slow_starts;
+        }
+        for server in rendered.servers() {
+            let target = ServerRef::for_server(server);
+            if let Some(ramp) = self.0.get(&target).filter(|_| server.slow_start.is_some()) {
+                let weight = server.weight;
+                slow_starts.0.insert(target, WeightRamp { weight, ..*ramp });
+            }
+        }
+        slow_starts
+    }
+
+    /// Returns the weight of each server at `now` and forgets the servers that have reached their full weight.
+    pub(crate) fn advance(&mut self, now: Instant) -> Vec<(ServerRef, u16)> {
+        let weights = self.0.iter();
+        let weights = weights.map(|(target, ramp)| (target.clone(), ramp.weight_at(now)));
+        let weights = weights.collect();
+        self.0
+            .retain(|_, ramp| now.saturating_duration_since(ramp.since) < ramp.duration);
+        weights
+    }
+
+    pub(crate) fn contains(&self, server: &RenderedServer) -> bool {
+        !self.is_empty() && self.0.contains_key(&ServerRef::for_server(server))
+    }
+
+    pub(crate) fn is_empty(&self) -> bool {
+        self.0.is_empty()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn weight_ramps_up_to_target() {
+        let now = Instant::now();
+        let ramp = WeightRamp {
+            since: now,
+            duration: Duration::from_secs(10),
+            weight: 200,
+        };
+        let weight_after = |secs| ramp.weight_at(now + Duration::from_secs(secs));
+        assert_eq!(
+            [weight_after(0), weight_after(1), weight_after(5), weight_after(10), weight_after(99)],
+            [1, 20, 100, 200, 200]
+        );
+        assert_eq!(WeightRamp { weight: 0, ..ramp }.weight_at(now), 0);
+    }
+}

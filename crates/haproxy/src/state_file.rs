@@ -1,0 +1,316 @@
+//! Builds the server state file, which preserves health, weight, slow start and admin state across a reload.
+//!
+//! HAProxy dumps the state with `show servers state` and loads it at startup (`server-state-file`, Configuration
+//! Manual, section 3.1). It matches servers by name only, so servers whose settings have changed are omitted and start
+//! with a fresh state.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::IpAddr;
+use std::time::{Duration, Instant};
+
+use crate::plan::{AppliedConfig, ServerRef};
+use crate::render::{RenderedConfig, RenderedServer};
+use crate::runtime::{AdminState, admin_state};
+use crate::slow_start::SlowStarts;
+
+/// A state file without any servers.
+pub(crate) const EMPTY: &str = "1\n# be_id be_name srv_id srv_name srv_addr srv_op_state srv_admin_state srv_uweight srv_iweight \
+    srv_time_since_last_change srv_check_status srv_check_result srv_check_health srv_check_state srv_agent_state \
+    bk_f_forced_id srv_f_forced_id srv_fqdn srv_port srvrecord srv_use_ssl srv_check_port srv_check_addr \
+    srv_agent_addr srv_agent_port\n";
+
+/// The `srv_op_state` of a server that is down.
+const STOPPED: &str = "0";
+/// The `srv_check_status` of a server that has not been checked yet.
+const INITIAL_CHECK: &str = "1";
+/// The `srv_check_state` of a server whose health check is enabled.
+const CHECK_ENABLED: &str = "6";
+/// The `srv_op_state` of a server in slow start.
+const STARTING: &str = "1";
+/// The `srv_op_state` of a server that is fully up.
+const RUNNING: &str = "2";
+
+/// Filters `reply`, the `show servers state` output of a process that runs `applied`, down to the rows that remain
+/// valid for `desired`. Rows that cannot be parsed are omitted.
+///
+/// Returns the state file and the slow starts that continue in the new process. `slow_starts` are those that the agent
+/// was already driving.
+pub(crate) fn carry_over(
+    reply: &str,
+    applied: &AppliedConfig,
+    desired: &RenderedConfig,
+    slow_starts: &SlowStarts,
+    now: Instant,
+) -> (String, SlowStarts) {
+    let mut continuing = SlowStarts::default();
+    let mut lines = reply.lines();
+    let (version, header) = (lines.next(), lines.next());
+    let (Some("1"), Some(names)) = (version, header.and_then(|line| line.strip_prefix("# ")))
+    else {
+        return (EMPTY.to_owned(), continuing);
+    };
+    let columns = Columns::parse(names);
+    let servers: BTreeMap<_, _> = desired
+        .servers()
+        .map(|server| ((&*server.backend, &*server.name), server))
+        .collect();
+    let requested = raw_server_admin_states(applied, desired);
+    let mut carried = format!("1\n# {names}\n");
+    let mut forms: BTreeMap<&str, BTreeMap<&str, &str>> = BTreeMap::new();
+    for line in lines {
+        let mut row: Vec<&str> = line.split_whitespace().collect();
+        let (Some(backend), Some(name)) =
+            (columns.get(&row, "be_name"), columns.get(&row, "srv_name"))
+        else {
+            continue;
+        };
+        let Some(server) = servers.get(&(backend, name)) else {
+            // The server is defined in a raw section.
+            if desired
+                .reload_signature()
+                .has_same_sections(&applied.reload_signature, backend)
+                && applied.has_same_line(desired, backend, name)
+                && desired.backends().iter().all(|rendered| rendered.name != backend)
+                && requested
+                    .get(&(backend, name))
+                    .is_none_or(|requested| columns.admin(&row) == Some(*requested))
+            {
+                carried.push_str(line);
+                carried.push('\n');
+            }
+            continue;
+        };
+        let forms = forms
+            .entry(&server.backend)
+            .or_insert_with(|| applied.servers.forms(&server.backend));
+        let is_same_check = applied.checks.get(backend) == desired.health_check_digests().get(backend);
+        let is_same_form = forms.get(name) == Some(&&*server.fixed_options);
+        if !is_same_check || !is_same_form || !columns.matches_server(&row, server) {
+            continue;
+        }
+        let elapsed = slow_starts.elapsed(server, now);
+        let elapsed = elapsed.or_else(|| columns.slow_start_elapsed(&row));
+        let elapsed = elapsed.filter(|_| server.can_set_weight);
+        let ramp_weight = elapsed.and_then(|elapsed| continuing.resume(server, elapsed, now));
+        let weight = server.weight.to_string();
+        let ramp_weight_text = ramp_weight.map(|ramp_weight| ramp_weight.to_string());
+        if server.can_set_weight {
+            // Otherwise a weight set at runtime would override the desired weight.
+            let current_weight = ramp_weight_text.as_deref().unwrap_or(&weight);
+            columns.set(&mut row, "srv_uweight", current_weight);
+            columns.set(&mut row, "srv_iweight", &weight);
+        }
+        if let Some(name) = server.host_name() {
+            // HAProxy knows only the address of a server that was added at runtime.
+            columns.set(&mut row, "srv_fqdn", name);
+        }
+        if ramp_weight.is_some() && columns.get(&row, "srv_op_state") == Some(STARTING) {
+            columns.set(&mut row, "srv_op_state", RUNNING);
+        }
+        carried.push_str(&row.join(" "));
+        carried.push('\n');
+    }
+    (carried, continuing)
+}
+
+/// Returns state rows that start the new, health-checked servers of `desired` as down and unchecked, and the list of
+/// these servers.
+///
+/// A server is new if `reply` does not list it. A backend is skipped if, according to `carried`, none of its other
+/// servers can take requests.
+pub(crate) fn pending_server_rows(reply: &str, carried: &str, desired: &RenderedConfig) -> (String, Vec<ServerRef>) {
+    let (mut text, mut pending) = (String::new(), Vec::new());
+    let Some(names) = reply
+        .lines()
+        .nth(1)
+        .and_then(|line| line.strip_prefix("# "))
+    else {
+        return (text, pending);
+    };
+    let columns = Columns::parse(names);
+    let rows = |state| columns.rows(state);
+    let (existing, kept) = (rows(reply), rows(carried));
+    for backend in desired.backends() {
+        let Some(existing) = existing.get(backend.name.as_str()) else {
+            continue;
+        };
+        let kept = kept.get(backend.name.as_str());
+        let is_pending = |server: &RenderedServer| {
+            let is_new = !existing.contains_key(&*server.name);
+            is_new && server.is_checked && server.admin == AdminState::Ready
+        };
+        let is_serving = |server: &RenderedServer| {
+            let row = kept.and_then(|kept| kept.get(&*server.name));
+            let state = row.and_then(|row| columns.get(row, "srv_op_state"));
+            let is_up = state != Some(STOPPED) && server.weight > 0;
+            is_up && server.admin == AdminState::Ready && !is_pending(server)
+        };
+        if !backend.servers.iter().any(|server| is_serving(server)) {
+            continue;
+        }
+        let id = existing.values().find_map(|row| columns.get(row, "be_id"));
+        for server in backend.servers.iter().filter(|server| is_pending(server)) {
+            let cells = names.split_whitespace();
+            let cells = cells.map(|column| pending_server_cell(column, id, server));
+            text.push_str(&cells.collect::<Vec<_>>().join(" "));
+            text.push('\n');
+            pending.push(ServerRef::for_server(server));
+        }
+    }
+    (text, pending)
+}
+
+/// Returns the value of `column` for an unchecked server in the backend with the ID `backend_id`.
+fn pending_server_cell(column: &str, backend_id: Option<&str>, server: &RenderedServer) -> String {
+    match column {
+        "be_id" => backend_id.unwrap_or("0").to_owned(),
+        "be_name" => server.backend.to_string(),
+        "srv_name" => server.name.to_string(),
+        "srv_addr" => server
+            .address
+            .map_or("-".to_owned(), |address| address.to_string()),
+        "srv_port" => server.port.to_string(),
+        "srv_uweight" | "srv_iweight" => server.weight.to_string(),
+        "srv_use_ssl" => u8::from(server.uses_tls()).to_string(),
+        "srv_check_port" => server.check_port.unwrap_or(0).to_string(),
+        "srv_check_status" => INITIAL_CHECK.to_owned(),
+        "srv_check_state" => CHECK_ENABLED.to_owned(),
+        "srv_fqdn" | "srvrecord" | "srv_check_addr" | "srv_agent_addr" => "-".to_owned(),
+        _ => "0".to_owned(),
+    }
+}
+
+/// Returns the host names of the servers in `state`, a file produced by [`carry_over`]. Names that HAProxy resolves
+/// itself (`resolvers`, SRV records) are excluded.
+pub(crate) fn host_names(state: &str) -> BTreeSet<String> {
+    let rows = StateRows::parse(state).into_iter().flat_map(|rows| rows.rows);
+    rows.filter_map(|(_, name)| name).collect()
+}
+
+/// Returns `state` with a freshly `resolved` address for each server whose host name no longer resolves to the stored
+/// address.
+pub(crate) fn with_addresses(state: &str, resolved: &BTreeMap<String, Vec<IpAddr>>) -> String {
+    if resolved.is_empty() {
+        return state.to_owned();
+    }
+    let Some(rows) = StateRows::parse(state) else {
+        return state.to_owned();
+    };
+    let mut text = rows.header;
+    for (mut row, name) in rows.rows {
+        let addresses = name.and_then(|name| resolved.get(&name));
+        let stored: Option<IpAddr> = row.get(rows.address_index).and_then(|word| word.parse().ok());
+        let first = addresses.and_then(|addresses| addresses.first().copied());
+        let is_current = addresses.is_some_and(|addresses| stored.is_some_and(|stored| addresses.contains(&stored)));
+        if let (Some(first), Some(cell), false) = (first, row.get_mut(rows.address_index), is_current) {
+            *cell = first.to_string();
+        }
+        text.push_str(&row.join(" "));
+        text.push('\n');
+    }
+    text
+}
+
+/// The rows of a state file, each with the host name from which its address was resolved.
+struct StateRows {
+    header: String,
+    rows: Vec<(Vec<String>, Option<String>)>,
+    /// The index of the `srv_addr` column.
+    address_index: usize,
+}
+
+impl StateRows {
+    fn parse(state: &str) -> Option<Self> {
+        let mut lines = state.lines();
+        let (version, header) = (lines.next()?, lines.next()?);
+        let columns = Columns::parse(header.strip_prefix("# ")?);
+        let rows = lines.map(|line| {
+            let row: Vec<_> = line.split_whitespace().collect();
+            let cell = |column| columns.get(&row, column).filter(|word| *word != "-");
+            let name = cell("srv_fqdn").filter(|_| cell("srvrecord").is_none());
+            let name = name.map(str::to_owned);
+            (row.into_iter().map(str::to_owned).collect(), name)
+        });
+        Some(Self {
+            header: format!("{version}\n{header}\n"),
+            rows: rows.collect(),
+            address_index: *columns.0.get("srv_addr")?,
+        })
+    }
+}
+
+/// Returns the admin state that each raw server should have, for servers with a current or previous override. A row
+/// with a different state is not carried over, because the new process would inherit an outdated override.
+fn raw_server_admin_states<'a>(
+    applied: &AppliedConfig,
+    desired: &'a RenderedConfig,
+) -> BTreeMap<(&'a str, &'a str), AdminState> {
+    let requested = desired.raw_servers().iter().filter_map(|server| {
+        let previous = applied.raw_server_override(server);
+        let requested = server.admin_override.or(previous.map(|_| server.configured_state))?;
+        Some(((server.backend.as_str(), server.name.as_str()), requested))
+    });
+    requested.collect()
+}
+
+/// The index of each column, by name.
+struct Columns<'a>(BTreeMap<&'a str, usize>);
+
+impl<'a> Columns<'a> {
+    fn parse(names: &'a str) -> Self {
+        let names = names.split_whitespace().enumerate();
+        Self(names.map(|(index, name)| (name, index)).collect())
+    }
+
+    /// Indexes the rows of `state` by backend and server.
+    fn rows<'r>(&self, state: &'r str) -> BTreeMap<&'r str, BTreeMap<&'r str, Vec<&'r str>>> {
+        let mut rows: BTreeMap<_, BTreeMap<_, _>> = BTreeMap::new();
+        for line in state.lines().skip(2) {
+            let row: Vec<_> = line.split_whitespace().collect();
+            let names = self.get(&row, "be_name").zip(self.get(&row, "srv_name"));
+            if let Some((backend, server)) = names {
+                rows.entry(backend).or_default().insert(server, row);
+            }
+        }
+        rows
+    }
+
+    fn get<'r>(&self, row: &[&'r str], name: &str) -> Option<&'r str> {
+        row.get(*self.0.get(name)?).copied()
+    }
+
+    fn set<'r>(&self, row: &mut [&'r str], name: &str, value: &'r str) {
+        if let Some(cell) = self.0.get(name).and_then(|index| row.get_mut(*index)) {
+            *cell = value;
+        }
+    }
+
+    /// Returns how long the server has been in slow start, if it is in slow start.
+    fn slow_start_elapsed(&self, row: &[&str]) -> Option<Duration> {
+        self.get(row, "srv_op_state")
+            .filter(|state| *state == STARTING)?;
+        let secs = self.get(row, "srv_time_since_last_change")?.parse().ok()?;
+        Some(Duration::from_secs(secs))
+    }
+
+    /// Returns whether the row has the address, port and admin state of `server`.
+    fn matches_server(&self, row: &[&str], server: &RenderedServer) -> bool {
+        let address = self.get(row, "srv_addr");
+        let is_same_address = match server.address {
+            Some(desired) => address.and_then(|text| text.parse().ok()) == Some(desired),
+            // The caller compares host names as part of the server's form.
+            None => true,
+        };
+        let port = self.get(row, "srv_port").and_then(|text| text.parse().ok());
+        is_same_address && port == Some(server.port) && self.admin(row) == Some(server.admin)
+    }
+
+    fn admin(&self, row: &[&str]) -> Option<AdminState> {
+        let bits = self.get(row, "srv_admin_state")?.parse().ok()?;
+        Some(admin_state(bits))
+    }
+}
+
+#[cfg(test)]
+#[path = "state_file_tests.rs"]
+mod tests;

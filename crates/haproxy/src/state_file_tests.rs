@@ -1,0 +1,150 @@
+//! Tests for carrying server state across reloads.
+use hafleet_model::spec::load;
+
+use super::*;
+use crate::fixture::node;
+use crate::plan::ServerRef;
+use crate::sandbox::Sandbox;
+
+fn rendered(backends: &str) -> RenderedConfig {
+    let text = format!("version: 1\nbackends:\n{backends}");
+    crate::render::render(&load(&text).unwrap().spec, &node(), &Sandbox::none()).unwrap()
+}
+
+const SPEC: &str = "- {name: app, health_check: {type: http, path: /h}, servers: [{name: a, address: 192.0.2.1, port: 80}]}\n";
+const ROW: &str = "3 app 1 a 192.0.2.1 0 0 7 7 99 8 2 0 6 0 0 0 - 80 - 0 0 - - 0";
+
+fn carried_state(reply: &str, before: &str, after: &str) -> String {
+    let (applied, desired) = (AppliedConfig::new(&rendered(before)), rendered(after));
+    let (text, slow_starts) = carry_over(reply, &applied, &desired, &SlowStarts::default(), Instant::now());
+    assert!(slow_starts.is_empty());
+    text
+}
+
+fn is_carried(row: &str, before: &str, after: &str) -> bool {
+    let reply = format!("{EMPTY}{row}\n");
+    let text = carried_state(&reply, before, after);
+    assert!(text.starts_with(EMPTY), "{text}");
+    text.len() > EMPTY.len()
+}
+
+#[test]
+fn unchanged_server_keeps_state_with_desired_weight() {
+    let text = carried_state(&format!("{EMPTY}{ROW}\n"), SPEC, SPEC);
+    let row = text.lines().nth(2).unwrap();
+    assert_eq!(row, ROW.replace(" 7 7 ", " 100 100 "));
+}
+
+#[test]
+fn changed_server_loses_its_state() {
+    let changes = [
+        ("192.0.2.1", "192.0.2.2"),
+        ("port: 80", "port: 81"),
+        ("port: 80", "port: 80, tls: {verify: false}"),
+        ("path: /h", "path: /other"),
+        ("type: http, path: /h", "type: http, path: /h, fall: 9"),
+        ("name: a,", "name: b,"),
+    ];
+    for (old, new) in changes {
+        assert!(!is_carried(ROW, SPEC, &SPEC.replace(old, new)), "{new}");
+    }
+    assert!(is_carried(
+        ROW,
+        SPEC,
+        &SPEC.replace("name: app,", "name: app, timeouts: {server: 9s},")
+    ));
+    assert!(
+        !is_carried(&ROW.replace(" 0 0 7", " 0 1 7"), SPEC, SPEC),
+        "manual maintenance mode"
+    );
+}
+
+#[test]
+fn malformed_reply_carries_no_state() {
+    for reply in ["", "2\n", "1\n", "1\n# be_name\napp\n", "garbage"] {
+        let text = carried_state(reply, SPEC, SPEC);
+        assert!(
+            text.lines().count() <= 2 && text.starts_with("1\n# "),
+            "{text}"
+        );
+    }
+}
+
+#[test]
+fn slow_start_continues_as_weight_ramp() {
+    let spec = SPEC.replace("path: /h", "path: /h, slow_start: 200s");
+    let (applied, desired) = (AppliedConfig::new(&rendered(&spec)), rendered(&spec));
+    let row = ROW.replace(".1 0 0 7 7 99", ".1 1 0 100 100 50");
+    let reply = format!("{EMPTY}{row}\n");
+    let now = Instant::now();
+    let (text, slow_starts) = carry_over(&reply, &applied, &desired, &SlowStarts::default(), now);
+    assert!(text.contains(" 192.0.2.1 2 0 25 100 50 "), "{text}");
+    // The ramp also survives a second reload.
+    let later = now + Duration::from_secs(50);
+    let reply = text.replace(" 50 8 ", " 1 8 ");
+    let (text, mut slow_starts) = carry_over(&reply, &applied, &desired, &slow_starts, later);
+    assert!(text.contains(" 192.0.2.1 2 0 50 100 1 "), "{text}");
+    let due = slow_starts.advance(later + Duration::from_secs(100));
+    assert_eq!(due, [(ServerRef::new("app", "a"), 100)]);
+    assert!(slow_starts.is_empty());
+}
+
+proptest::proptest! {
+    /// For any reply, the result has a header and contains only rows of configured servers or unmodified rows of the
+    /// reply.
+    #[test]
+    fn arbitrary_reply_yields_valid_state_file(
+        head in "1?\n?(# be_id be_name srv_id srv_name srv_addr srv_op_state srv_admin_state srv_uweight)?",
+        rows in "(\n[0-9a-z .:-]{0,40}|\n3 app 1 a 192.0.2.1 [0-9 -]{0,60}){0,5}",
+        time in proptest::num::u64::ANY,
+    ) {
+        let slow = SPEC.replace("path: /h", "path: /h, slow_start: 1m");
+        let (applied, desired) = (AppliedConfig::new(&rendered(&slow)), rendered(&slow));
+        let starting = ROW.replace("192.0.2.1 0 0", "192.0.2.1 1 0").replace(" 99 ", &format!(" {time} "));
+        for reply in [format!("{head}{rows}"), format!("{EMPTY}{ROW}{rows}"), format!("{EMPTY}{starting}")] {
+            let (carried, _) = carry_over(&reply, &applied, &desired, &SlowStarts::default(), Instant::now());
+            proptest::prop_assert!(carried.starts_with("1\n# "), "{}", carried);
+            for row in carried.lines().skip(2) {
+                let server: Vec<_> = row.split(' ').skip(1).step_by(2).take(2).collect();
+                let is_configured = server == ["app", "a"];
+                proptest::prop_assert!(is_configured || reply.lines().any(|line| line == row), "{}", row);
+            }
+        }
+    }
+}
+
+#[test]
+fn host_name_gets_its_current_address() {
+    let named_row = ROW.replace(" - 80 -", " db.internal 80 -");
+    let srv_row = ROW.replace(" - 80 -", " db.internal 80 _db._tcp.internal");
+    let state = format!("{EMPTY}{ROW}\n{named_row}\n{srv_row}\n");
+    assert_eq!(host_names(&state), ["db.internal".to_owned()].into());
+    let resolved = |last: u8| {
+        let addresses = vec![IpAddr::from([192, 0, 2, last]), [192, 0, 2, 99].into()];
+        BTreeMap::from([("db.internal".to_owned(), addresses)])
+    };
+    assert_eq!(with_addresses(&state, &resolved(1)), state);
+    let moved = named_row.replace("192.0.2.1", "192.0.2.7");
+    assert_eq!(
+        with_addresses(&state, &resolved(7)),
+        state.replace(&named_row, &moved)
+    );
+    assert_eq!(with_addresses(&state, &BTreeMap::new()), state);
+}
+
+#[test]
+fn new_server_starts_down_if_another_is_up() {
+    let new = ", {name: b, address: 192.0.2.2, port: 81}]";
+    let both = rendered(&SPEC.replacen(']', new, 1));
+    let up = ROW.replace(".1 0 0 7 7", ".1 2 0 7 7");
+    let rows = |row: &str| {
+        let state = format!("{EMPTY}{row}\n");
+        pending_server_rows(&state, &state, &both)
+    };
+    let row = "3 app 0 b 192.0.2.2 0 0 100 100 0 1 0 0 6 0 0 0 - 81 - 0 0 - - 0\n";
+    assert_eq!(rows(&up), (row.to_owned(), vec![ServerRef::new("app", "b")]));
+    assert_eq!(rows(ROW), (String::new(), Vec::new()), "the existing server is down");
+    let nothing = (String::new(), Vec::new());
+    assert_eq!(pending_server_rows("", "", &both), nothing);
+    assert_eq!(pending_server_rows(EMPTY, EMPTY, &both), nothing, "all servers are new");
+}

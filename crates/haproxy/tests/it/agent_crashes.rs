@@ -1,0 +1,173 @@
+//! Kills or stops the agent at every step of a handover under traffic. Connections must recover, and the next agent
+//! must clean up.
+
+use std::net::SocketAddr;
+use std::path::Path;
+use std::process::{Child, Command};
+use std::time::{Duration, Instant};
+
+use hafleet_haproxy::{FirewallChoice, HandoverChoice, Proxy, Settings};
+use rustix::process::Signal;
+use tokio::net::TcpStream;
+
+use crate::firewall::hafleet_rules;
+use crate::harness::{Home, apply, is_running, kill, run_with_timeout, sandboxed_as_root, settings_in, wait_until};
+use crate::web::{Traffic, spawn_app, served_by};
+
+/// The environment variables that configure the agent that will be killed.
+const VICTIM_DIR_VAR: &str = "HAFLEET_TEST_VICTIM";
+const STRATEGY_VAR: &str = "HAFLEET_TEST_STRATEGY";
+const APP_PORT_VAR: &str = "HAFLEET_TEST_APPLICATION";
+
+/// The times at which the agent is signalled, in milliseconds after the reload starts. They cover the check, start,
+/// verification, settling, closing and cleanup. With a settle time of 150 ms, a reload takes about 300 ms.
+const CRASH_DELAYS_MS: [u64; 9] = [5, 40, 80, 110, 150, 190, 230, 260, 290];
+
+fn web() -> SocketAddr {
+    "127.0.0.1:8080".parse().unwrap()
+}
+
+fn spec(app: u16, seconds: u64) -> String {
+    format!(
+        "version: 1\nfrontends:\n- {{name: web, binds: [{{port: 8080}}], timeouts: {{client: {seconds}s}}, default_backend: app}}\nbackends:\n- name: app\n  \
+         servers: [{{name: one, address: 127.0.0.1, port: {app}}}]\n"
+    )
+}
+
+fn parse_strategy(name: &str) -> (HandoverChoice, FirewallChoice) {
+    match name {
+        "migrate" => (HandoverChoice::Migrate, FirewallChoice::Auto),
+        "hold-syn" => (HandoverChoice::HoldSyn, FirewallChoice::Auto),
+        "drop-syn" => (HandoverChoice::DropSyn, FirewallChoice::Auto),
+        "drop-syn-nft" => (HandoverChoice::DropSyn, FirewallChoice::Nft),
+        _ => (HandoverChoice::PassFds, FirewallChoice::Auto),
+    }
+}
+
+fn settings(dir: &Path, strategy: &str) -> Settings {
+    let mut settings = settings_in(dir);
+    (settings.handover, settings.firewall) = parse_strategy(strategy);
+    settings.settle = Duration::from_millis(150);
+    settings
+}
+
+fn spawn_victim(home: &Home, strategy: &str, app: u16) -> Child {
+    let _ = std::fs::remove_file(home.path().join("started"));
+    Command::new(std::env::current_exe().unwrap())
+        .args(["--exact", "agent_crashes::victim_agent", "--nocapture", "--ignored"])
+        .env(VICTIM_DIR_VAR, home.path())
+        .env(STRATEGY_VAR, strategy)
+        .env(APP_PORT_VAR, app.to_string())
+        .stdout(std::process::Stdio::null())
+        .stderr(std::process::Stdio::null())
+        .spawn()
+        .unwrap()
+}
+
+/// Asserts that new connections succeed within 2.5 s of `since`.
+async fn assert_connections_recover(since: Instant) {
+    wait_until("new connections pass again", async || {
+        let attempt = tokio::time::timeout(Duration::from_millis(100), TcpStream::connect(web()));
+        matches!(attempt.await, Ok(Ok(_)))
+    })
+    .await;
+    let elapsed = since.elapsed();
+    assert!(elapsed < Duration::from_millis(2_500), "{elapsed:?}");
+    assert_eq!(served_by(web(), "x", "/").await, "a");
+}
+
+async fn crash_at_every_step(strategy: &str, signal: Signal) {
+    let home = Home::new();
+    let app = spawn_app("a").await.port();
+    let mut proxy = Proxy::open(settings(home.path(), strategy)).await.unwrap();
+    apply(&mut proxy, &spec(app, 100), 1).await;
+    drop(proxy);
+    for step in CRASH_DELAYS_MS {
+        let mut victim = spawn_victim(&home, strategy, app);
+        let traffic = Traffic::start(web(), 4);
+        let started_marker = home.path().join("started");
+        wait_until("the reload starts", async || started_marker.exists()).await;
+        tokio::time::sleep(Duration::from_millis(step)).await;
+        kill(victim.id(), signal);
+        assert_connections_recover(Instant::now()).await;
+        if signal == Signal::STOP {
+            kill(victim.id(), Signal::KILL);
+        }
+        victim.wait().unwrap();
+        let mut proxy = Proxy::open(settings(home.path(), strategy)).await.unwrap();
+        assert_eq!(hafleet_rules(), "", "the rules are removed, step {step}");
+        traffic.wait_for_responses(20).await;
+        let failures = traffic.stop().await;
+        // If the next agent stops an extra process left by the crash, that process's accept queue is lost, unless the
+        // sockets are shared or the kernel migrates them. Each client loses at most one connection.
+        let is_lossless = ["pass-fds", "migrate"].contains(&strategy);
+        let allowed = if is_lossless { 0 } else { 4 };
+        assert!(failures.len() <= allowed, "step {step}: {failures:?}");
+        wait_until("one process is left", async || {
+            let status = proxy.observe().await;
+            status.pid.is_some() && status.old_processes == 0 && count_haproxy_processes() == 1
+        })
+        .await;
+    }
+    let mut proxy = Proxy::open(settings(home.path(), strategy)).await.unwrap();
+    let applied = apply(&mut proxy, &spec(app, 99), 3).await;
+    assert!(!applied.handover.unwrap().contains("; but "));
+    proxy.stop(Duration::from_secs(2)).await;
+}
+
+/// Counts the running HAProxy processes, excluding zombies.
+fn count_haproxy_processes() -> usize {
+    let pids = std::fs::read_dir("/proc").unwrap().flatten();
+    let pids = pids.filter_map(|entry| entry.file_name().to_str()?.parse().ok());
+    let is_haproxy = |pid: &u32| {
+        std::fs::read_to_string(format!("/proc/{pid}/comm")).is_ok_and(|name| name == "haproxy\n")
+            && is_running(*pid)
+    };
+    pids.filter(is_haproxy).count()
+}
+
+/// Defines a test for each combination of handover strategy and signal.
+macro_rules! crash_tests {
+    ($($name:ident: $strategy:literal, $signal:ident;)+) => {$(
+        #[test]
+        #[ignore = "needs root"]
+        fn $name() {
+            sandboxed_as_root(async || crash_at_every_step($strategy, Signal::$signal).await);
+        }
+    )+};
+}
+
+crash_tests! {
+    killed_while_passing_sockets: "pass-fds", KILL;
+    stopped_while_passing_sockets: "pass-fds", STOP;
+    killed_while_the_kernel_migrates: "migrate", KILL;
+    stopped_while_the_kernel_migrates: "migrate", STOP;
+    killed_while_holding_syns: "hold-syn", KILL;
+    stopped_while_holding_syns: "hold-syn", STOP;
+    killed_while_dropping_syns: "drop-syn", KILL;
+    stopped_while_dropping_syns: "drop-syn", STOP;
+    killed_while_dropping_syns_with_nft: "drop-syn-nft", KILL;
+    stopped_while_dropping_syns_with_nft: "drop-syn-nft", STOP;
+}
+
+/// The agent that the tests above kill. It does nothing when run directly.
+#[test]
+#[ignore = "helper process of other tests"]
+fn victim_agent() {
+    let (Some(dir), Ok(strategy), Ok(app)) = (
+        std::env::var_os(VICTIM_DIR_VAR),
+        std::env::var(STRATEGY_VAR),
+        std::env::var(APP_PORT_VAR),
+    ) else {
+        return;
+    };
+    run_with_timeout(async || {
+        let dir = Path::new(&dir);
+        let mut proxy = Proxy::open(settings(dir, &strategy)).await.unwrap();
+        let app = app.parse().unwrap();
+        std::fs::write(dir.join("started"), "").unwrap();
+        let unique_timeout = u64::from(std::process::id()) + 1_000;
+        apply(&mut proxy, &spec(app, unique_timeout), 2).await;
+        std::future::pending::<()>().await;
+    });
+}

@@ -1,0 +1,296 @@
+//! Applying a configuration through the Runtime API gives the same state as starting HAProxy from it.
+//!
+//! The test compares the rows of `show servers state` and `show stat`, as sets keyed by name, and the responses to
+//! requests. It ignores:
+//!
+//! - server IDs and order, which reflect the order of insertion;
+//! - the initial weight (`srv_iweight`), which commands do not change and which is replaced when state is carried over
+//!   a reload;
+//! - the `slim` of backends, which scales limits that have a `minconn` and which HAProxy computes only at startup;
+//! - counters and times.
+//!
+//! A disabled health check equals an absent one. Checked servers are compared after their checks have settled. The
+//! specs set `maxconn`, because HAProxy otherwise derives it from the available descriptors, of which it reserves one
+//! per loaded check.
+
+use std::collections::BTreeSet;
+use std::net::{IpAddr, Ipv4Addr, SocketAddr};
+
+use hafleet_haproxy::render::DYNAMIC_BACKENDS_SINCE;
+use hafleet_haproxy::runtime::{AdminState, ServerState};
+use hafleet_haproxy::{ApplyOutcome, Proxy, RuntimeSocket};
+use hafleet_model::report::ApplyMethod;
+use proptest::prelude::*;
+use proptest::strategy::ValueTree;
+use proptest::test_runner::TestRunner;
+
+use crate::harness::{Home, render_spec, revision, sandboxed, wait_until};
+use crate::web::served_by;
+
+/// As many cases as run in a few seconds.
+const CASES: u64 = 16;
+
+const BACKENDS: [&str; 3] = ["b0", "b1", "b2"];
+
+/// The only server address that has a listener.
+const LIVE_SERVER: SocketAddr = SocketAddr::new(IpAddr::V4(Ipv4Addr::LOCALHOST), 9001);
+
+/// The ways in which the generated configurations may differ.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum Variation {
+    /// Only in what Runtime API commands can change.
+    Runtime,
+    /// Also in which backends exist.
+    Backends,
+    Unrestricted,
+}
+
+fn any_server(variation: Variation) -> impl Strategy<Value = String> {
+    let is_unrestricted = variation == Variation::Unrestricted;
+    let maxconn = prop::sample::select(if is_unrestricted {
+        vec!["", ", maxconn: 5"]
+    } else {
+        vec![""]
+    });
+    let backup = prop::bool::weighted(if is_unrestricted { 0.2 } else { 0.0 });
+    let weight = prop::sample::select(vec![0, 1, 50, 256]);
+    (1..3_u8, 9001..9003_u16, weight, maxconn, backup).prop_map(
+        |(address, port, weight, maxconn, backup)| {
+            format!("address: 127.0.0.{address}, port: {port}, weight: {weight}, backup: {backup}{maxconn}")
+        },
+    )
+}
+
+fn any_backend(variation: Variation) -> impl Strategy<Value = String> {
+    let kinds = match variation {
+        Variation::Runtime => vec!["balance: roundrobin"],
+        Variation::Backends => vec![
+            "balance: roundrobin",
+            "balance: roundrobin, cookie: {name: S}",
+        ],
+        Variation::Unrestricted => vec![
+            "balance: roundrobin",
+            "balance: leastconn",
+            "balance: source",
+            "balance: roundrobin, cookie: {name: S}",
+        ],
+    };
+    let kind = prop::sample::select(kinds);
+    let check = "health_check: {type: tcp, interval: 20ms, fall: 2}, ";
+    let checks = match variation {
+        Variation::Backends => vec![check],
+        Variation::Runtime | Variation::Unrestricted => vec!["", check],
+    };
+    let check = prop::sample::select(checks);
+    let servers = prop::collection::btree_map("[a-d]", any_server(variation), 0..4);
+    (kind, check, servers).prop_map(|(kind, check, servers)| {
+        let servers: Vec<_> = servers
+            .iter()
+            .map(|(name, rest)| format!("{{name: {name}, {rest}}}"))
+            .collect();
+        format!("{kind}, {check}servers: [{}]", servers.join(", "))
+    })
+}
+
+fn any_route() -> impl Strategy<Value = String> {
+    let hosts = vec![
+        "",
+        "host: a.com, ",
+        "host: b.a.com, ",
+        "host: '*.a.com', ",
+        "host: '*.b.a.com', ",
+    ];
+    let paths = vec![
+        "path_prefix: /p, ",
+        "path_prefix: /p/q, ",
+        "path_prefix: /, ",
+    ];
+    let backend = prop::sample::select(BACKENDS.to_vec());
+    (
+        prop::sample::select(hosts),
+        prop::sample::select(paths),
+        backend,
+    )
+        .prop_map(|(host, path, backend)| format!("{{{host}{path}backend: {backend}}}"))
+}
+
+fn any_spec(variation: Variation) -> impl Strategy<Value = String> {
+    let backends = prop::collection::vec(any_backend(variation), 3);
+    let routes = prop::collection::vec(any_route(), 1..5);
+    let services = match variation {
+        Variation::Backends => 2..4_usize,
+        Variation::Runtime | Variation::Unrestricted => 0..1,
+    };
+    let services = prop::collection::btree_map("c[0-4]", any_backend(variation), services);
+    (backends, routes, services).prop_map(move |(backends, mut routes, services)| {
+        let names = services.keys();
+        routes.extend(names.map(|name| format!("{{host: {name}.com, backend: {name}}}")));
+        let mut text = format!(
+            "version: 1\nglobal: {{maxconn: 1000}}\nfrontends:\n- {{name: web, binds: [{{port: 8080}}], default_backend: b0, routes: [{}]}}\nbackends:\n",
+            routes.join(", ")
+        );
+        for (name, rest) in BACKENDS.iter().zip(backends) {
+            let rest = match variation {
+                Variation::Backends => "servers: []".to_owned(),
+                Variation::Runtime | Variation::Unrestricted => rest,
+            };
+            let return_rule = format!("http-request return status 200 content-type text/plain string {name}");
+            text.push_str(&format!("- {{name: {name}, raw: ['{return_rule}'], {rest}}}\n"));
+        }
+        if variation == Variation::Backends {
+            // These provide the backend templates from which other backends can be created.
+            text.push_str("- {name: k0}\n- {name: k1, cookie: {name: S}}\n");
+        }
+        for (name, rest) in services {
+            text.push_str(&format!("- {{name: {name}, {rest}}}\n"));
+        }
+        text
+    })
+}
+
+/// Generates admin states for servers, which need not exist.
+fn any_admin() -> impl Strategy<Value = Vec<(&'static str, String, AdminState)>> {
+    let state = prop::sample::select(vec![AdminState::Maint, AdminState::Drain]);
+    let backend = prop::sample::select(BACKENDS.to_vec());
+    prop::collection::vec((backend, "[a-d]", state), 0..4)
+}
+
+/// A spec together with the admin states of its servers.
+#[derive(Debug)]
+struct DesiredState {
+    spec: String,
+    admin: Vec<(&'static str, String, AdminState)>,
+}
+
+impl DesiredState {
+    fn generate(runner: &mut TestRunner, variation: Variation) -> Self {
+        let tree = (any_spec(variation), any_admin()).new_tree(runner);
+        let (spec, admin) = tree.unwrap().current();
+        Self { spec, admin }
+    }
+
+    async fn apply(&self, proxy: &mut Proxy, sequence: u64) -> ApplyOutcome {
+        let mut desired = render_spec(proxy, &self.spec);
+        for (backend, server, state) in &self.admin {
+            desired.set_admin(backend, server, *state);
+        }
+        proxy.apply(&desired, revision(sequence)).await.unwrap()
+    }
+}
+
+/// Collects the state that must be equal.
+async fn snapshot(home: &Home) -> BTreeSet<String> {
+    let mut rows = BTreeSet::new();
+    let sockets = std::fs::read_dir(home.path().join("run"))
+        .unwrap()
+        .flatten();
+    let path = sockets.map(|entry| entry.path()).max_by_key(|path| {
+        let name = path.file_stem().unwrap().to_string_lossy().into_owned();
+        name.trim_start_matches("haproxy-")
+            .parse::<u64>()
+            .unwrap_or(0)
+    });
+    let socket = RuntimeSocket::new(path.unwrap());
+    wait_until("the health checks settle", async || checks_have_settled(&socket).await).await;
+    for state in socket.servers_state().await.unwrap().iter() {
+        let is_checked = state.is_check_enabled();
+        let state = ServerState {
+            check_state: None,
+            // Ignore the flag for `disabled` in the configuration file.
+            admin_state: state.admin_state & !0x04,
+            ..state.clone()
+        };
+        rows.insert(format!("checked: {is_checked} {state:?}"));
+    }
+    for stat in socket.stat().await.unwrap().rows() {
+        let fields = [
+            "slim", "weight", "uweight", "act", "bck", "mode", "algo", "addr", "cookie", "type",
+        ];
+        // HAProxy recomputes the effective weight only when a server leaves maintenance.
+        let is_compared = |name: &str| match name {
+            "weight" => stat.status() != "MAINT",
+            "slim" => stat.service() != "BACKEND",
+            _ => true,
+        };
+        let fields = fields.map(|name| stat.field(name).filter(|_| is_compared(name)));
+        rows.insert(format!(
+            "{} {} {} {fields:?}",
+            stat.proxy(),
+            stat.service(),
+            stat.status()
+        ));
+    }
+    let web: SocketAddr = "127.0.0.1:8080".parse().unwrap();
+    for host in ["a.com", "b.a.com", "x.b.a.com", "y.a.com", "z", "c1.com"] {
+        for path in ["/", "/p", "/p/q/r", "/pq"] {
+            rows.insert(format!("{host} {path} {}", served_by(web, host, path).await));
+        }
+    }
+    rows
+}
+
+/// Returns whether every checked server has its final status: up if it has a listener, and otherwise down.
+async fn checks_have_settled(socket: &RuntimeSocket) -> bool {
+    let stats = socket.stat().await.unwrap();
+    let states = socket.servers_state().await.unwrap();
+    states
+        .iter()
+        .filter(|state| state.is_check_enabled() && state.admin() != AdminState::Maint)
+        .all(|state| {
+            let stat = stats.server(&state.backend, &state.name).unwrap();
+            let is_up = state.address == Some(LIVE_SERVER.ip()) && state.port == LIVE_SERVER.port();
+            let expected: &[&str] = if is_up { &["UP", "DRAIN"] } else { &["DOWN"] };
+            expected.contains(&stat.status())
+        })
+}
+
+async fn stop(mut proxy: Proxy) {
+    proxy.stop(std::time::Duration::from_secs(2)).await;
+}
+
+#[test]
+fn runtime_changes_equal_fresh_start() {
+    sandboxed(async || {
+        let mut runner = TestRunner::deterministic();
+        let (mut runtime_changes, mut backend_changes) = (0, 0);
+        let listener = tokio::net::TcpListener::bind(LIVE_SERVER).await.unwrap();
+        tokio::spawn(async move { while listener.accept().await.is_ok() {} });
+        let (home, mut proxy) = Home::with_proxy().await;
+        for case in 0..CASES {
+            let variation = match case % 8 {
+                3 => Variation::Unrestricted,
+                7 => Variation::Backends,
+                _ => Variation::Runtime,
+            };
+            let mut generate = || DesiredState::generate(&mut runner, variation);
+            let (before, between, after) = (generate(), generate(), generate());
+            before.apply(&mut proxy, 3 * case + 1).await;
+            between.apply(&mut proxy, 3 * case + 2).await;
+            let applied = after.apply(&mut proxy, 3 * case + 3).await;
+            let is_runtime_change = applied.change == ApplyMethod::Runtime;
+            runtime_changes += u32::from(is_runtime_change);
+            backend_changes += u32::from(is_runtime_change && variation == Variation::Backends);
+            let after_changes = snapshot(&home).await;
+            stop(proxy).await;
+            let fresh_home = Home::new();
+            let mut fresh = fresh_home.open().await;
+            after.apply(&mut fresh, 1).await;
+            assert_eq!(
+                after_changes,
+                snapshot(&fresh_home).await,
+                "{before:#?}\n{between:#?}\n{after:#?}"
+            );
+            stop(fresh).await;
+            proxy = home.open().await;
+        }
+        let supports_runtime_backends = proxy.binary().version >= DYNAMIC_BACKENDS_SINCE;
+        assert!(
+            !supports_runtime_backends || backend_changes >= 1,
+            "only {backend_changes} cases changed backends at runtime"
+        );
+        assert!(
+            runtime_changes >= 3,
+            "only {runtime_changes} cases were applied at runtime"
+        );
+    });
+}

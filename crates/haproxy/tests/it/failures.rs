@@ -1,0 +1,326 @@
+//! Failed reloads are reported, and the previous process keeps serving (I10).
+
+use std::net::{SocketAddr, TcpListener};
+use std::time::Duration;
+
+use hafleet_haproxy::{ApplyOutcome, ApplyError, HandoverChoice, Proxy, Settings};
+use hafleet_model::report::{ApplyMethod, DataPlaneHealth};
+use rustix::process::Signal;
+
+use crate::harness::{
+    Home, apply, is_running, kill, apply_err, render_spec, revision, sandboxed, sandboxed_as_root,
+    settings_in, wait_until, wait_for_old_processes,
+};
+use crate::web::{Traffic, spawn_app, served_by};
+
+fn web() -> SocketAddr {
+    "127.0.0.1:8080".parse().unwrap()
+}
+
+fn spec(app: SocketAddr, binds: &str) -> String {
+    format!(
+        "version: 1\nfrontends:\n- {{name: web, binds: [{{port: 8080}}{binds}], default_backend: app}}\nbackends:\n- name: app\n  \
+         servers: [{{name: one, address: 127.0.0.1, port: {}}}]\n",
+        app.port()
+    )
+}
+
+/// Starts an HAProxy with one server. Returns the proxy, the server's address and the result of the first apply.
+async fn start_serving(settings: Settings) -> (Proxy, SocketAddr, ApplyOutcome) {
+    let mut proxy = Proxy::open(settings).await.unwrap();
+    let a = spawn_app("a").await;
+    let first = apply(&mut proxy, &spec(a, ""), 1).await;
+    (proxy, a, first)
+}
+
+#[test]
+fn port_conflict_omits_only_that_bind() {
+    sandboxed(async || {
+        let home = Home::new();
+        let (mut proxy, a, _) = start_serving(home.settings()).await;
+        let port_holder = TcpListener::bind("0.0.0.0:8081").unwrap();
+        let traffic = Traffic::start(web(), 4);
+        traffic.wait_for_responses(50).await;
+
+        let desired = render_spec(&proxy, &spec(a, ", {port: 8081, address: node}"));
+        let applied = proxy.apply(&desired, revision(2)).await.unwrap();
+        assert_eq!(applied.change, ApplyMethod::Reload);
+        let omitted = proxy.inspector().omitted().join("\n");
+        let holder = format!("(process {})", std::process::id());
+        assert!(omitted.contains("8081") && omitted.contains(&holder), "{omitted}");
+        assert!(home.config().contains(":8081"), "the file has the full configuration");
+        let unchanged = proxy.apply(&desired, revision(2)).await.unwrap();
+        assert_eq!(unchanged.change, ApplyMethod::Nothing, "{unchanged:?}");
+        traffic.wait_for_responses(50).await;
+        assert_eq!(traffic.stop().await, Vec::<String>::new());
+
+        drop(port_holder);
+        let completed = proxy.apply(&desired, revision(2)).await.unwrap();
+        assert_eq!(completed.change, ApplyMethod::Reload);
+        assert_eq!(proxy.inspector().omitted(), Vec::<String>::new());
+    });
+}
+
+#[test]
+fn port_of_foreign_haproxy_is_not_shared() {
+    sandboxed(async || {
+        let (home, mut proxy) = Home::with_proxy().await;
+        let a = spawn_app("a").await;
+        let other = home.path().join("other.cfg");
+        let text = "defaults\n timeout client 1s\n timeout connect 1s\n timeout server 1s\nfrontend f\n bind :8080\n";
+        std::fs::write(&other, text).unwrap();
+        let started = std::process::Command::new("haproxy")
+            .args(["-D", "-f"])
+            .arg(&other)
+            .status();
+        assert!(started.unwrap().success());
+        let error = apply_err(&mut proxy, &spec(a, "")).await;
+        let message = error.to_string();
+        assert!(
+            message.contains("frontends[0].binds[0]: port 8080 is taken by haproxy (process"),
+            "{message}"
+        );
+    });
+}
+
+#[test]
+fn failed_bind_reports_haproxy_message() {
+    sandboxed(async || {
+        let home = Home::new();
+        let (mut proxy, a, first) = start_serving(home.settings()).await;
+        let before = home.config();
+        let error = apply_err(&mut proxy, &spec(a, ", {port: 8085, address: 192.0.2.77}")).await;
+        let message = error.to_string();
+        assert!(
+            message.contains("frontends[0].binds[1]") && message.contains("192.0.2.77:8085"),
+            "{message}"
+        );
+        assert_eq!(
+            (home.config(), proxy.observe().await.pid),
+            (before, Some(first.pid))
+        );
+    });
+}
+
+#[test]
+fn hung_new_process_is_killed_and_old_one_keeps_serving() {
+    sandboxed(async || {
+        let home = Home::new();
+        let mut settings = home.settings();
+        settings.verify_timeout = Duration::from_millis(200);
+        let (mut proxy, a, first) = start_serving(settings).await;
+        let before = home.config();
+        let traffic = Traffic::start(web(), 4);
+        traffic.wait_for_responses(50).await;
+        // A Lua task that blocks the only thread passes both the check and the start.
+        let script = home.path().join("busy.lua");
+        let busy = "('a'):rep(40):find(('a?'):rep(40) .. ('a'):rep(40))";
+        let lua = format!("core.register_task(function() {busy} end)");
+        std::fs::write(&script, lua).unwrap();
+        let load = format!("lua-load {}", script.display());
+        let global = format!("global: {{threads: 1, raw: ['{load}']}}\n");
+        let error = apply_err(&mut proxy, &format!("{}{global}", spec(a, ""))).await;
+        assert!(matches!(error, ApplyError::Verify(_)), "{error}");
+        assert_eq!(home.config(), before);
+        traffic.wait_for_responses(50).await;
+        // Connections that the new process accepted before it hung are lost, at most one per client.
+        let lost = traffic.stop().await;
+        assert!(lost.len() <= 4, "{lost:?}");
+        wait_for_old_processes(&mut proxy).await;
+        assert_eq!(proxy.observe().await.pid, Some(first.pid));
+    });
+}
+
+#[test]
+fn cancelled_apply_is_repaired_by_the_next() {
+    sandboxed(async || {
+        let home = Home::new();
+        let (mut proxy, a, _) = start_serving(home.settings()).await;
+        let traffic = Traffic::start(web(), 4);
+        for step in 1..12_u16 {
+            let desired = render_spec(&proxy, &spec(a, &format!(", {{port: {}}}", 9000 + step)));
+            let cancel_after = Duration::from_millis(10 * u64::from(step));
+            let _ = tokio::time::timeout(cancel_after, proxy.apply(&desired, revision(2))).await;
+        }
+        let last = apply(&mut proxy, &spec(a, ", {port: 9100}"), 3).await;
+        wait_until("one process is left", async || {
+            let status = proxy.observe().await;
+            (status.pid, status.old_processes) == (Some(last.pid), 0)
+        })
+        .await;
+        assert_eq!(traffic.stop().await, Vec::<String>::new());
+        let daemons = std::fs::read_dir("/proc")
+            .unwrap()
+            .flatten()
+            .filter(|entry| {
+                std::fs::read_to_string(entry.path().join("comm"))
+                    .is_ok_and(|name| name == "haproxy\n")
+            });
+        let ids: Vec<_> = daemons.map(|entry| entry.file_name()).collect();
+        assert_eq!(ids, [last.pid.to_string().as_str()]);
+        assert!(home.config().contains(":9100"));
+    });
+}
+
+#[test]
+fn crashed_haproxy_is_detected_and_restarted() {
+    sandboxed(async || {
+        let home = Home::new();
+        let (mut proxy, a, first) = start_serving(home.settings()).await;
+        kill(first.pid, Signal::KILL);
+        wait_until("HAProxy exits", async || !is_running(first.pid)).await;
+        let status = proxy.observe().await;
+        assert_eq!((status.health, status.pid), (DataPlaneHealth::Down, None));
+        assert_eq!(proxy.applied_revision(), None);
+        let again = apply(&mut proxy, &spec(a, ""), 1).await;
+        assert_eq!(again.change, ApplyMethod::Start);
+        assert_eq!(served_by(web(), "x", "/").await, "a");
+    });
+}
+
+#[test]
+fn haproxy_without_runtime_socket_is_down() {
+    sandboxed(async || {
+        let home = Home::new();
+        let (mut proxy, a, first) = start_serving(home.settings()).await;
+        std::fs::remove_file(home.path().join("run/haproxy-1.sock")).unwrap();
+        assert_eq!(
+            proxy.observe().await.health,
+            DataPlaneHealth::Down,
+            "the runtime socket is unreachable"
+        );
+        let repaired = apply(&mut proxy, &spec(a, ""), 2).await;
+        assert_eq!(repaired.change, ApplyMethod::Reload);
+        assert!(!repaired.handover.unwrap().starts_with("pass-fds"));
+        wait_until("the old process exits", async || !is_running(first.pid)).await;
+        assert_eq!(proxy.observe().await.health, DataPlaneHealth::Up);
+    });
+}
+
+#[test]
+fn unavailable_handover_is_rejected_before_any_change() {
+    sandboxed(async || {
+        let home = Home::new();
+        let a = spawn_app("a").await;
+        let mut settings = home.settings();
+        settings.handover = HandoverChoice::PassFds;
+        let mut proxy = Proxy::open(settings).await.unwrap();
+        let first = apply(&mut proxy, &spec(a, ""), 1).await;
+        std::fs::remove_file(home.path().join("run/haproxy-1.sock")).unwrap();
+        let error = apply_err(&mut proxy, &spec(a, ", {port: 8085}")).await;
+        assert!(
+            error.is_permanent() && error.to_string().contains("pass-fds"),
+            "{error}"
+        );
+        assert!(is_running(first.pid));
+        assert_eq!(served_by(web(), "x", "/").await, "a");
+    });
+}
+
+/// Asserts that a failed apply left the process, file and revision unchanged, and that clients are still served.
+async fn assert_unchanged(proxy: &mut Proxy, config: &std::path::Path, before: &str, pid: u32) {
+    assert_eq!(std::fs::read_to_string(config).unwrap(), before);
+    assert_eq!(proxy.applied_revision(), Some(revision(1)));
+    let status = proxy.observe().await;
+    assert_eq!((status.health, status.pid), (DataPlaneHealth::Up, Some(pid)));
+    assert_eq!(served_by(web(), "x", "/").await, "a");
+}
+
+#[test]
+#[ignore = "needs root"]
+fn full_disk_does_not_affect_traffic() {
+    sandboxed_as_root(async || {
+        let home = Home::new();
+        let dir = home.mount_small_disk("1m");
+        let (mut proxy, a, first) = start_serving(settings_in(&dir)).await;
+        let config = dir.join("haproxy.cfg");
+        let before = std::fs::read_to_string(&config).unwrap();
+        let traffic = Traffic::start(web(), 4);
+        // Fill the disk to the last byte.
+        let filled = std::process::Command::new("sh")
+            .args(["-c", "cat /dev/zero > full; true"])
+            .current_dir(&dir)
+            .stderr(std::process::Stdio::null())
+            .status();
+        assert!(filled.unwrap().success());
+        let desired = render_spec(&proxy, &spec(a, ", {port: 8081}"));
+        let error = proxy.apply(&desired, revision(2)).await.unwrap_err();
+        let is_expected_error = matches!(error, ApplyError::Files(_) | ApplyError::Tool(_));
+        assert!(is_expected_error && !error.is_permanent(), "{error}");
+        assert_unchanged(&mut proxy, &config, &before, first.pid).await;
+        std::fs::remove_file(dir.join("full")).unwrap();
+        let applied = proxy.apply(&desired, revision(2)).await.unwrap();
+        assert_eq!(applied.change, ApplyMethod::Reload);
+        assert_eq!(traffic.stop().await, Vec::<String>::new());
+        proxy.stop(Duration::from_secs(2)).await;
+    });
+}
+
+#[test]
+#[ignore = "needs root"]
+fn unwritable_directory_does_not_affect_traffic() {
+    sandboxed_as_root(async || {
+        let home = Home::new();
+        let dir = home.mount_small_disk("1m");
+        let (mut proxy, a, first) = start_serving(settings_in(&dir)).await;
+        let config = dir.join("haproxy.cfg");
+        let before = std::fs::read_to_string(&config).unwrap();
+        let chattr = |flag: &str| {
+            let mut command = std::process::Command::new("chattr");
+            command.arg(flag).arg(&dir);
+            command.status().is_ok_and(|status| status.success())
+        };
+        if !chattr("+i") {
+            eprintln!("skipped: chattr cannot make a directory immutable here");
+            return;
+        }
+        let error = apply_err(&mut proxy, &spec(a, ", {port: 8081}")).await;
+        let is_expected_error = matches!(error, ApplyError::Files(_) | ApplyError::Tool(_));
+        assert!(is_expected_error, "{error}");
+        assert!(chattr("-i"));
+        assert_unchanged(&mut proxy, &config, &before, first.pid).await;
+        proxy.stop(Duration::from_secs(2)).await;
+    });
+}
+
+#[test]
+fn replaced_binary_is_used_or_rejected() {
+    sandboxed(async || {
+        let home = Home::new();
+        let program = home.path().join("haproxy");
+        let replace = |text: &str| {
+            use std::os::unix::fs::PermissionsExt as _;
+            let next = home.path().join("next");
+            std::fs::write(&next, format!("#!/bin/sh\n{text}\n")).unwrap();
+            std::fs::set_permissions(&next, std::fs::Permissions::from_mode(0o755)).unwrap();
+            std::fs::rename(&next, &program).unwrap();
+        };
+        let real = "exec haproxy \"$@\"";
+        replace(real);
+        let mut settings = home.settings();
+        settings.binary = Some(program.clone());
+        let (mut proxy, a, first) = start_serving(settings).await;
+        let before = home.config();
+        let config = home.path().join("haproxy.cfg");
+        let desired = render_spec(&proxy, &spec(a, ", {port: 8081}"));
+
+        replace("echo 'HA-Proxy version 1.8.0 2017/11/26'");
+        let error = proxy.apply(&desired, revision(2)).await.unwrap_err();
+        assert!(matches!(error, ApplyError::Binary(_)), "{error}");
+        assert_unchanged(&mut proxy, &config, &before, first.pid).await;
+
+        // This binary passes the check, binds, and is then killed immediately.
+        let crashing = "case \"$*\" in *-v*|*-c*) exec haproxy \"$@\";; esac\nhaproxy \"$@\" && kill -9 $(cat \"$5\")";
+        replace(crashing);
+        let error = proxy.apply(&desired, revision(2)).await.unwrap_err();
+        let is_expected_error = matches!(error, ApplyError::Start(_) | ApplyError::Verify(_));
+        assert!(is_expected_error, "{error}");
+        assert_unchanged(&mut proxy, &config, &before, first.pid).await;
+
+        let newer = "case \"$1\" in -v) echo 'HAProxy version 2.8.1 2023/07/03';; *) exec haproxy \"$@\";; esac";
+        replace(newer);
+        let applied = proxy.apply(&desired, revision(2)).await.unwrap();
+        assert_eq!(applied.change, ApplyMethod::Reload);
+        proxy.stop(Duration::from_secs(2)).await;
+    });
+}

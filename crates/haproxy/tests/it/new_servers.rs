@@ -1,0 +1,116 @@
+//! New servers receive traffic only after they pass a health check.
+
+use std::net::SocketAddr;
+
+use hafleet_haproxy::{Proxy, RuntimeSocket};
+use hafleet_model::report::ApplyMethod;
+use tokio::net::{TcpListener, TcpSocket};
+
+use crate::health::socket;
+use crate::harness::{Home, apply, sandboxed, wait_until};
+use crate::web::{spawn_app, served_by};
+
+/// The tests rely on one successful check being enough, because waiting for `rise` would time out.
+const CHECK: &str = "{type: tcp, interval: 4s, rise: 10}";
+
+fn web() -> SocketAddr {
+    "127.0.0.1:8080".parse().unwrap()
+}
+
+fn spec(seconds: u16, servers: &[(&str, u16)]) -> String {
+    let servers = servers.iter();
+    let servers = servers
+        .map(|(name, port)| format!("{{name: {name}, address: 127.0.0.1, port: {port}}}"))
+        .collect::<Vec<_>>();
+    format!(
+        "version: 1\nfrontends: [{{name: web, timeouts: {{client: {seconds}s}}, binds: [{{port: 8080}}], default_backend: app}}]\n\
+         backends: [{{name: app, health_check: {CHECK}, servers: [{}]}}]\n",
+        servers.join(", ")
+    )
+}
+
+/// Returns the `status` and `check_status` columns of a server.
+async fn state(socket: &RuntimeSocket, server: &str) -> (String, String) {
+    let stats = socket.stat().await.unwrap();
+    let row = stats.server("app", server).unwrap();
+    let check_status = row.field("check_status").unwrap_or_default();
+    (row.status().to_owned(), check_status.to_owned())
+}
+
+async fn wait_until_up(proxy: &mut Proxy, socket: &RuntimeSocket, server: &str) {
+    wait_until(&format!("{server} is up"), async || {
+        proxy.observe().await;
+        let (status, check_status) = state(socket, server).await;
+        // HAProxy 3.4 reports `UP -8/3` for a server that has had few checks.
+        status.starts_with("UP") && check_status == "L4OK"
+    })
+    .await;
+}
+
+/// Reserves a port without listening on it.
+fn reserve_port() -> (TcpSocket, u16) {
+    let socket = TcpSocket::new_v4().unwrap();
+    socket.bind("127.0.0.1:0".parse().unwrap()).unwrap();
+    let port = socket.local_addr().unwrap().port();
+    (socket, port)
+}
+
+fn listen(socket: TcpSocket) -> TcpListener {
+    socket.listen(64).unwrap()
+}
+
+#[test]
+fn a_new_server_waits_for_its_first_check_while_others_serve() {
+    sandboxed(async || {
+        let (home, mut proxy) = Home::with_proxy().await;
+        let old = spawn_app("old").await.port();
+        apply(&mut proxy, &spec(10, &[("old", old)]), 1).await;
+        // No other server exists, so the first one serves immediately.
+        assert_eq!(served_by(web(), "x", "/").await, "old");
+        wait_until_up(&mut proxy, &socket(&home, 1), "old").await;
+
+        let ready = spawn_app("ready").await.port();
+        let two = [("old", old), ("ready", ready)];
+        let added = apply(&mut proxy, &spec(10, &two), 2).await;
+        let generation = 1 + u64::from(added.change == ApplyMethod::Reload);
+        assert_eq!(state(&socket(&home, generation), "ready").await.0, "DOWN");
+        wait_until_up(&mut proxy, &socket(&home, generation), "ready").await;
+
+        // Changing the timeout forces a reload.
+        let (reserved, late) = reserve_port();
+        let three = [("late", late), ("old", old), ("ready", ready)];
+        let reloaded = apply(&mut proxy, &spec(11, &three), 3).await;
+        assert_eq!(reloaded.change, ApplyMethod::Reload);
+        let running = socket(&home, generation + 1);
+        assert_eq!(state(&running, "late").await.0, "DOWN");
+        assert_eq!(state(&running, "old").await.0, "UP");
+        assert_eq!(state(&running, "ready").await.0, "UP");
+        for _ in 0..10 {
+            assert_ne!(served_by(web(), "x", "/").await, "late");
+        }
+        wait_until("the first check of the late server fails", async || {
+            state(&running, "late").await.1 == "L4CON"
+        })
+        .await;
+        let _listener = listen(reserved);
+        wait_until_up(&mut proxy, &running, "late").await;
+    });
+}
+
+#[test]
+fn new_servers_serve_immediately_if_no_other_is_up() {
+    sandboxed(async || {
+        let (_home, mut proxy) = Home::with_proxy().await;
+        let [old, one, two] = [
+            spawn_app("old").await.port(),
+            spawn_app("one").await.port(),
+            spawn_app("two").await.port(),
+        ];
+        apply(&mut proxy, &spec(10, &[("old", old)]), 1).await;
+        let replaced = [("one", one), ("two", two)];
+        apply(&mut proxy, &spec(10, &replaced), 2).await;
+        assert_ne!(served_by(web(), "x", "/").await, "old");
+        apply(&mut proxy, &spec(11, &[("old", old)]), 3).await;
+        assert_eq!(served_by(web(), "x", "/").await, "old");
+    });
+}

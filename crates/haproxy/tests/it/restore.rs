@@ -1,0 +1,350 @@
+//! After a reboot, the last configuration is restored from local files alone, omitting any parts that are unavailable.
+
+use std::net::SocketAddr;
+use std::os::unix::fs::PermissionsExt;
+use std::path::Path;
+use std::process::Command;
+use std::time::Duration;
+
+use hafleet_haproxy::runtime::AdminState;
+use hafleet_haproxy::{Proxy, RuntimeSocket};
+use hafleet_model::report::ApplyMethod;
+use rustix::process::Signal;
+use tokio::net::TcpListener;
+
+use crate::harness::{
+    Home, apply, is_running, kill, render_spec, revision, sandboxed, sandboxed_as_root, settings_in,
+    wait_until, wait_for_old_processes,
+};
+use crate::web::{spawn_app, served_by};
+
+fn localhost(port: u16) -> SocketAddr {
+    ([127, 0, 0, 1], port).into()
+}
+
+fn spec(app: SocketAddr, binds: &str) -> String {
+    format!(
+        "version: 1\nfrontends:\n- {{name: web, binds: [{{port: 8080}}{binds}], default_backend: app}}\nbackends:\n- name: app\n  \
+         servers: [{{name: one, address: 127.0.0.1, port: {0}}}, {{name: two, address: 127.0.0.1, port: {0}}}]\n",
+        app.port()
+    )
+}
+
+/// Simulates a reboot: kills HAProxy and removes the directory `lost`.
+pub(crate) async fn simulate_reboot(proxy: Proxy, pid: u32, lost: &Path) {
+    drop(proxy);
+    kill(pid, Signal::KILL);
+    wait_until("HAProxy exits", async || !is_running(pid)).await;
+    let _ = std::fs::remove_dir_all(lost);
+}
+
+async fn admin_state(home: &Home, generation: u64, server: &str) -> AdminState {
+    let socket = RuntimeSocket::new(home.path().join(format!("run/haproxy-{generation}.sock")));
+    let states = socket.servers_state().await.unwrap();
+    states.get("app", server).unwrap().admin()
+}
+
+#[test]
+fn last_configuration_is_restored_and_recorded() {
+    sandboxed(async || {
+        let home = Home::new();
+        let app = spawn_app("a").await;
+        let mut proxy = home.open().await;
+        assert_eq!(proxy.restore_last().await.unwrap(), None, "nothing was ever applied");
+        let mut desired = render_spec(&proxy, &spec(app, ""));
+        desired.set_admin("app", "one", AdminState::Maint);
+        desired.set_admin("app", "two", AdminState::Drain);
+        let first = proxy.apply(&desired, revision(7)).await.unwrap();
+        assert_eq!(proxy.restore_last().await.unwrap(), None, "HAProxy is already running");
+        let original = home.config();
+        simulate_reboot(proxy, first.pid, &home.path().join("run")).await;
+
+        let mut proxy = home.open().await;
+        let restart = proxy.restore_last().await.unwrap().unwrap();
+        assert!(restart.duration < Duration::from_secs(1), "{restart:?}");
+        assert_eq!(restart.revision, Some(revision(7)));
+        assert!(restart.omitted.is_empty());
+        assert_eq!(home.config(), original, "nothing had to be written");
+        // The restore does not put servers back into service.
+        assert_eq!(admin_state(&home, 1, "one").await, AdminState::Maint);
+        assert_eq!(admin_state(&home, 1, "two").await, AdminState::Drain);
+        let unchanged = proxy.apply(&desired, revision(7)).await.unwrap();
+        assert_eq!((unchanged.change, unchanged.pid), (ApplyMethod::Nothing, restart.pid));
+        drop(proxy);
+        let mut proxy = home.open().await;
+        assert_eq!(proxy.observe().await.pid, Some(restart.pid), "the restored process was recorded");
+        proxy.stop(Duration::from_secs(2)).await;
+        assert_eq!(
+            proxy.restore_last().await.unwrap(),
+            None,
+            "HAProxy was stopped deliberately"
+        );
+    });
+}
+
+#[test]
+fn unavailable_binds_are_omitted_until_available() {
+    sandboxed(async || {
+        let home = Home::new();
+        let app = spawn_app("a").await;
+        let certificate = home.path().join("certs/site.pem");
+        let mut proxy = home.open().await;
+        let mut openssl = Command::new("openssl");
+        openssl.args([
+            "req",
+            "-x509",
+            "-newkey",
+            "ec",
+            "-pkeyopt",
+            "ec_paramgen_curve:P-256",
+        ]);
+        openssl
+            .args(["-nodes", "-subj", "/CN=site", "-keyout"])
+            .arg(&certificate);
+        let output = openssl.arg("-out").arg(home.path().join("cert")).output();
+        assert!(output.unwrap().status.success());
+        let key = std::fs::read(&certificate).unwrap();
+        let pem = [std::fs::read(home.path().join("cert")).unwrap(), key].concat();
+        std::fs::write(&certificate, &pem).unwrap();
+        let full_spec = spec(
+            app,
+            ", {port: 8081}, {port: 8443, tls: {certificates: [site.pem]}}",
+        );
+        let first = apply(&mut proxy, &full_spec, 1).await;
+        let original = home.config();
+        simulate_reboot(proxy, first.pid, &certificate).await;
+        std::fs::remove_file(&certificate).unwrap();
+        let port_holder = TcpListener::bind(localhost(8081)).await.unwrap();
+
+        let mut proxy = home.open().await;
+        let restart = proxy.restore_last().await.unwrap().unwrap();
+        let omitted = restart.omitted.join("\n");
+        assert!(omitted.contains("port 8081 is taken by"), "{omitted}");
+        assert!(omitted.contains("site.pem"), "{omitted}");
+        assert_eq!(served_by(localhost(8080), "x", "/").await, "a");
+        assert_eq!(home.config(), original, "the file has the full configuration");
+
+        // A restarted agent knows about the omitted parts and restores them automatically.
+        drop(proxy);
+        let mut proxy = home.open().await;
+        assert_eq!(proxy.restore_omitted().await.unwrap(), None, "not yet");
+        drop(port_holder);
+        std::fs::write(&certificate, &pem).unwrap();
+        wait_until("the omitted binds are restored", async || {
+            proxy.restore_omitted().await.unwrap().is_some()
+        })
+        .await;
+        assert_eq!(served_by(localhost(8081), "x", "/").await, "a");
+        assert!(tokio::net::TcpStream::connect(localhost(8443)).await.is_ok());
+        let unchanged = apply(&mut proxy, &full_spec, 1).await;
+        assert_eq!(unchanged.change, ApplyMethod::Nothing, "{unchanged:?}");
+        wait_for_old_processes(&mut proxy).await;
+    });
+}
+
+#[test]
+fn apply_restores_omitted_binds() {
+    sandboxed(async || {
+        let home = Home::new();
+        let app = spawn_app("a").await;
+        let mut proxy = home.open().await;
+        let full_spec = spec(app, ", {port: 8081}");
+        let first = apply(&mut proxy, &full_spec, 1).await;
+        simulate_reboot(proxy, first.pid, &home.path().join("run")).await;
+        let holder_8081 = TcpListener::bind(localhost(8081)).await.unwrap();
+        let mut proxy = home.open().await;
+        proxy.restore_last().await.unwrap().unwrap();
+        let desired = render_spec(&proxy, &full_spec);
+        let unchanged = proxy.apply(&desired, revision(1)).await.unwrap();
+        assert_eq!(unchanged.change, ApplyMethod::Nothing, "{unchanged:?}");
+        // Later changes still omit the bind, and also omit new binds that are unavailable.
+        let holder_8082 = TcpListener::bind(localhost(8082)).await.unwrap();
+        let more = spec(app, ", {port: 8081}, {port: 8082}, {port: 8083}");
+        let reloaded = apply(&mut proxy, &more, 2).await;
+        assert_eq!(reloaded.change, ApplyMethod::Reload);
+        let omitted = proxy.inspector().omitted().join("\n");
+        for port in [8081, 8082] {
+            let expected = format!("port {port} is taken by");
+            assert!(omitted.contains(&expected), "{omitted}");
+        }
+        for port in [8080, 8083] {
+            assert_eq!(served_by(localhost(port), "x", "/").await, "a");
+        }
+        drop(holder_8082);
+        drop(holder_8081);
+        let applied = proxy.apply(&desired, revision(1)).await.unwrap();
+        assert_eq!(applied.change, ApplyMethod::Reload);
+        assert!(applied.plan.reason.contains("8081"), "{applied:?}");
+        assert_eq!(served_by(localhost(8081), "x", "/").await, "a");
+    });
+}
+
+#[test]
+#[ignore = "needs root"]
+fn restore_works_with_full_disk_or_corrupt_state() {
+    sandboxed_as_root(async || {
+        let home = Home::new();
+        let disk = home.mount_small_disk("256k");
+        let mut settings = settings_in(&disk);
+        settings.runtime_dir = home.path().join("run");
+        let app = spawn_app("a").await;
+        let mut proxy = Proxy::open(settings.clone()).await.unwrap();
+        let first = apply(&mut proxy, &spec(app, ""), 1).await;
+        simulate_reboot(proxy, first.pid, &home.path().join("run")).await;
+        // Fill the disk completely.
+        let mut dd = Command::new("dd");
+        dd.arg("if=/dev/zero")
+            .arg(format!("of={}/filler", disk.display()));
+        assert!(!dd.output().unwrap().status.success());
+        let mut proxy = Proxy::open(settings.clone()).await.unwrap();
+        let restart = proxy.restore_last().await.unwrap().unwrap();
+        assert_eq!(served_by(localhost(8080), "x", "/").await, "a");
+        std::fs::remove_file(disk.join("filler")).unwrap();
+
+        simulate_reboot(proxy, restart.pid, &home.path().join("run")).await;
+        std::fs::write(disk.join("applied.json"), "{").unwrap();
+        let mut proxy = Proxy::open(settings).await.unwrap();
+        let restart = proxy.restore_last().await.unwrap().unwrap();
+        assert_eq!(restart.revision, None);
+        assert_eq!(served_by(localhost(8080), "x", "/").await, "a");
+        let applied = apply(&mut proxy, &spec(app, ""), 1).await;
+        assert_eq!(applied.change, ApplyMethod::Reload, "{applied:?}");
+        proxy.stop(Duration::from_secs(2)).await;
+    });
+}
+
+#[test]
+fn haproxy_is_adopted_after_data_directory_moves() {
+    sandboxed(async || {
+        let home = Home::new();
+        let (before, after) = (home.path().join("before"), home.path().join("after"));
+        std::fs::create_dir(&before).unwrap();
+        let app = spawn_app("a").await;
+        let mut proxy = Proxy::open(settings_in(&before)).await.unwrap();
+        let spec = "version: 1\nfrontends:\n- name: web\n  binds: [{port: 8080}]\n  default_backend: app\n  \
+                    routes: [{host: b.example.com, backend: other}]\nbackends:\n\
+                    - {name: app, servers: [{name: one, address: 127.0.0.1, port: PORT}]}\n\
+                    - {name: other, servers: [{name: one, address: 127.0.0.1, port: PORT}]}\n"
+            .replace("PORT", &app.port().to_string());
+        let first = apply(&mut proxy, &spec, 1).await;
+        drop(proxy);
+        std::fs::rename(&before, &after).unwrap();
+
+        let mut proxy = Proxy::open(settings_in(&after)).await.unwrap();
+        assert_eq!(proxy.observe().await.pid, Some(first.pid), "the running HAProxy is found");
+        let reloaded = apply(&mut proxy, &format!("{spec}defaults: {{maxconn: 99}}\n"), 2).await;
+        assert_eq!(reloaded.change, ApplyMethod::Reload);
+        assert_eq!(served_by(localhost(8080), "b.example.com", "/").await, "a");
+        wait_until("the old process exits", async || !is_running(first.pid)).await;
+
+        // Move the directory again while HAProxy is not running.
+        simulate_reboot(proxy, reloaded.pid, &after.join("run")).await;
+        std::fs::rename(&after, &before).unwrap();
+        let mut proxy = Proxy::open(settings_in(&before)).await.unwrap();
+        proxy.restore_last().await.unwrap().unwrap();
+        assert_eq!(served_by(localhost(8080), "b.example.com", "/").await, "a");
+
+        // An agent with another directory gets an error that names the port's owner.
+        let other_dir = home.path().join("stranger");
+        std::fs::create_dir(&other_dir).unwrap();
+        let mut other = Proxy::open(settings_in(&other_dir)).await.unwrap();
+        let desired = render_spec(&other, &spec);
+        let error = other
+            .apply(&desired, revision(1))
+            .await
+            .unwrap_err()
+            .to_string();
+        let owner_dir = before.canonicalize().unwrap().display().to_string();
+        assert!(error.contains(&owner_dir), "{error}");
+    });
+}
+
+#[test]
+fn copied_directory_does_not_steal_haproxy_from_running_agent() {
+    sandboxed(async || {
+        let home = Home::new();
+        let (original_dir, copy_dir) = (home.path().join("one"), home.path().join("two"));
+        std::fs::create_dir(&original_dir).unwrap();
+        let app = spawn_app("a").await;
+        let mut proxy = Proxy::open(settings_in(&original_dir)).await.unwrap();
+        let first = apply(&mut proxy, &spec(app, ""), 1).await;
+        let copied = Command::new("cp").arg("-a").args([&original_dir, &copy_dir]).status();
+        assert!(copied.unwrap().success());
+        let mut copy = Proxy::open(settings_in(&copy_dir)).await.unwrap();
+        assert_eq!(copy.observe().await.pid, None);
+        drop(copy);
+        drop(proxy);
+        let mut copy = Proxy::open(settings_in(&copy_dir)).await.unwrap();
+        assert_eq!(copy.observe().await.pid, Some(first.pid), "no other agent manages the process");
+        assert!(
+            Proxy::open(settings_in(&original_dir)).await.is_err(),
+            "the copy now manages the process"
+        );
+    });
+}
+
+/// The directory has mode 0700, so HAProxy cannot access it after dropping root.
+#[test]
+#[ignore = "needs root"]
+fn haproxy_drops_root_without_losing_features() {
+    sandboxed_as_root(async || {
+        let home = Home::new();
+        let app = spawn_app("a").await;
+        let chroot = home.path().join("empty");
+        std::fs::create_dir(&chroot).unwrap();
+        std::fs::set_permissions(home.path(), PermissionsExt::from_mode(0o700)).unwrap();
+        let mut proxy = home.open().await;
+        let low_port_spec = |maxconn: u16| {
+            format!(
+                "{}global: {{maxconn: {maxconn}, raw: ['chroot {}', 'stats socket {} mode 600']}}\n",
+                spec(app, ", {port: 80}"),
+                chroot.display(),
+                home.path().join("admin.sock").display()
+            )
+        };
+        apply(&mut proxy, &low_port_spec(100), 1).await;
+        let user = proxy.inspector().process_user().unwrap();
+        assert_ne!(user.uid, 0, "{user:?}");
+        assert_eq!(user.root_reason, None);
+        for maxconn in 101..104 {
+            let applied = apply(&mut proxy, &low_port_spec(maxconn), u64::from(maxconn)).await;
+            assert_eq!(applied.change, ApplyMethod::Reload);
+            let handover = applied.handover.unwrap();
+            assert!(handover.starts_with("pass-fds"), "{handover}");
+            assert!(!handover.contains("; but"), "{handover}");
+            assert_eq!(served_by(localhost(80), "x", "/").await, "a");
+        }
+        let admin_socket = RuntimeSocket::new(home.path().join("admin.sock"));
+        assert!(admin_socket.info().await.is_ok());
+        wait_for_old_processes(&mut proxy).await;
+
+        // HAProxy stays root if the spec asks for it, or if it loads Lua, which may write files.
+        let root = low_port_spec(1).replace("global: {", "global: {user: root, ");
+        apply(&mut proxy, &root, 200).await;
+        let user = proxy.inspector().process_user().unwrap();
+        assert_eq!(user.uid, 0);
+        assert!(user.root_reason.unwrap().contains("configuration says so"));
+        let written = home.path().join("written");
+        let lua = home.path().join("x.lua");
+        let text = format!(
+            "core.register_action('note', {{'http-req'}}, function(txn)\n\
+             local file = io.open('{}', 'w'); file:write('x'); file:close() end)\n",
+            written.display()
+        );
+        std::fs::write(&lua, text).unwrap();
+        let scripted = spec(app, "").replace(
+            "default_backend: app}",
+            "default_backend: app, raw: ['http-request lua.note']}",
+        );
+        let scripted = format!(
+            "{scripted}global: {{raw: ['lua-load {}']}}\n",
+            lua.display()
+        );
+        apply(&mut proxy, &scripted, 201).await;
+        assert_eq!(served_by(localhost(8080), "x", "/").await, "a");
+        assert!(written.exists(), "the Lua script can still write files");
+        let user = proxy.inspector().process_user().unwrap();
+        assert!(user.root_reason.unwrap().contains("lua-load"));
+        proxy.stop(Duration::from_secs(2)).await;
+    });
+}

@@ -1,0 +1,373 @@
+//! Changes that need no reload: servers, routes and drift repair.
+
+use std::collections::BTreeMap;
+use std::net::SocketAddr;
+use std::time::Duration;
+
+use hafleet_haproxy::RuntimeSocket;
+use hafleet_haproxy::runtime::Command;
+use hafleet_model::report::ApplyMethod;
+use rustix::process::Signal;
+
+use crate::harness::{Home, apply, is_running, kill, render_spec, sandboxed, wait_until};
+use crate::web::{Traffic, spawn_app, http_get, spawn_slow_app, served_by};
+
+fn web() -> SocketAddr {
+    "127.0.0.1:8080".parse().unwrap()
+}
+
+fn spec(routes: &str, servers: &str) -> String {
+    format!(
+        "version: 1\nglobal: {{hard_stop_after: 1h}}\nfrontends:\n- {{name: web, binds: [{{port: 8080}}], default_backend: app, routes: [{routes}]}}\n\
+         backends:\n- {{name: app, drain_timeout: 2s, servers: [{servers}]}}\n- {{name: other, raw: ['http-request return status 200 content-type text/plain string other']}}\n"
+    )
+}
+
+fn server(name: &str, address: SocketAddr) -> String {
+    format!(
+        "{{name: {name}, address: {}, port: {}}}",
+        address.ip(),
+        address.port()
+    )
+}
+
+fn socket(home: &Home, generation: u64) -> RuntimeSocket {
+    RuntimeSocket::new(home.path().join(format!("run/haproxy-{generation}.sock")))
+}
+
+async fn run_command(socket: &RuntimeSocket, command: &str) {
+    let arguments: Vec<_> = command.split(' ').collect();
+    socket.execute(&Command::new(&arguments).unwrap()).await.unwrap();
+}
+
+#[test]
+fn explicit_server_ids_match_those_haproxy_assigns() {
+    sandboxed(async || {
+        let mut ids_by_run = Vec::new();
+        for count in [499, 500] {
+            let (home, mut proxy) = Home::with_proxy().await;
+            let servers = (1..=count).map(|n| server(&format!("s{n}"), ([192, 0, 2, 1], n).into()));
+            let servers = servers.collect::<Vec<_>>().join(", ");
+            apply(&mut proxy, &spec("", &servers), 1).await;
+            assert_eq!(home.config().contains(" id 7 weight "), count == 500);
+            let command = Command::new(&["show", "servers", "state", "app"]).unwrap();
+            let response = socket(&home, 1).query(&command).await.unwrap();
+            let rows = response.lines().map(|line| line.split(' ').collect::<Vec<_>>());
+            let ids =
+                rows.filter_map(|row| Some((row.get(3)?.to_string(), row.get(2)?.to_string())));
+            ids_by_run.push(
+                ids.filter(|(name, _)| name != "s500")
+                    .collect::<BTreeMap<_, _>>(),
+            );
+            proxy.stop(Duration::ZERO).await;
+        }
+        assert!(ids_by_run[0].len() >= 499);
+        // `s500` sorts before `s51` and shifts the later IDs.
+        let ids_before_s50 = |ids: &BTreeMap<String, String>| -> Vec<_> {
+            let ids = ids.iter().take_while(|(name, _)| *name < &"s50".to_owned());
+            ids.map(|(name, id)| (name.clone(), id.clone())).collect()
+        };
+        assert!(ids_before_s50(&ids_by_run[0]).len() > 400);
+        assert_eq!(ids_before_s50(&ids_by_run[0]), ids_before_s50(&ids_by_run[1]));
+    });
+}
+
+#[test]
+fn servers_are_added_and_removed_at_runtime() {
+    sandboxed(async || {
+        let (home, mut proxy) = Home::with_proxy().await;
+        let (a, b) = (spawn_app("a").await, spawn_app("b").await);
+        let first = apply(&mut proxy, &spec("", &server("a", a)), 1).await;
+        let traffic = Traffic::start(web(), 4);
+        traffic.wait_for_responses(20).await;
+
+        let both = format!("{}, {}", server("a", a), server("b", b));
+        let grown = apply(&mut proxy, &spec("", &both), 2).await;
+        assert_eq!(
+            (grown.change, grown.pid),
+            (ApplyMethod::Runtime, first.pid),
+            "{grown:?}"
+        );
+        let socket = socket(&home, 1);
+        wait_until("b serves", async || {
+            let stat = socket.stat().await.unwrap();
+            stat.server("app", "b").unwrap().number("stot") > Some(0)
+        })
+        .await;
+        assert!(home.config().contains("server b "), "the file matches the running process");
+
+        let removed = apply(&mut proxy, &spec("", &server("b", b)), 3).await;
+        assert_eq!(
+            (removed.change, removed.pid),
+            (ApplyMethod::Runtime, first.pid),
+            "{removed:?}"
+        );
+        traffic.wait_for_responses(20).await;
+        assert_eq!(traffic.stop().await, Vec::<String>::new());
+        assert_eq!(served_by(web(), "x", "/").await, "b");
+        // HAProxy closes idle connections a few seconds after their last use (`pool-purge-delay`).
+        let deadline = tokio::time::Instant::now() + Duration::from_secs(20);
+        let desired = spec("", &server("b", b));
+        while apply(&mut proxy, &desired, 3).await.change != ApplyMethod::Nothing {
+            assert!(tokio::time::Instant::now() < deadline, "server a was never deleted");
+            tokio::time::sleep(Duration::from_millis(100)).await;
+        }
+        let state = socket.servers_state().await.unwrap();
+        assert!(state.get("app", "a").is_none());
+    });
+}
+
+#[test]
+fn server_is_deleted_after_its_requests_finish() {
+    sandboxed(async || {
+        let (home, mut proxy) = Home::with_proxy().await;
+        let (slow, b) = (
+            spawn_slow_app("slow", Duration::from_millis(1500)).await,
+            spawn_app("b").await,
+        );
+        let first = apply(&mut proxy, &spec("", &server("slow", slow)), 1).await;
+        let requests: Vec<_> = (0..500)
+            .map(|_| tokio::spawn(async { http_get(web(), "x", "/", "").await }))
+            .collect();
+        let socket = socket(&home, 1);
+        wait_until("all requests are in flight", async || {
+            let stat = socket.stat().await.unwrap();
+            stat.server("app", "slow").unwrap().number("scur") == Some(500)
+        })
+        .await;
+        let desired = spec("", &server("b", b));
+        let draining = apply(&mut proxy, &desired, 2).await;
+        assert_eq!((draining.change, draining.pid), (ApplyMethod::Runtime, first.pid));
+        assert_eq!(served_by(web(), "x", "/").await, "b", "the draining server gets no new requests");
+        for request in requests {
+            assert_eq!(request.await.unwrap().unwrap().body, "slow");
+        }
+        wait_until("the server is deleted", async || {
+            apply(&mut proxy, &desired, 2).await.change == ApplyMethod::Nothing
+        })
+        .await;
+        assert!(
+            socket
+                .servers_state()
+                .await
+                .unwrap()
+                .get("app", "slow")
+                .is_none()
+        );
+    });
+}
+
+#[test]
+fn routes_to_existing_backends_change_at_runtime() {
+    sandboxed(async || {
+        let (home, mut proxy) = Home::with_proxy().await;
+        let a = server("a", spawn_app("a").await);
+        let first = apply(&mut proxy, &spec("{host: o.com, backend: other}", &a), 1).await;
+        assert_eq!(served_by(web(), "o.com", "/").await, "other");
+        let changes = [
+            (
+                "{host: o.com, backend: other}, {host: '*.o.com', path_prefix: /p, backend: other}",
+                "x.o.com",
+                "/p/q",
+                "other",
+            ),
+            (
+                "{host: '*.x.o.com', backend: app}, {host: '*.o.com', backend: other}",
+                "y.x.o.com",
+                "/",
+                "a",
+            ),
+            (
+                "{host: '*.o.com', backend: other}, {path_prefix: /n, backend: other}",
+                "o.com",
+                "/n",
+                "other",
+            ),
+            (
+                "{host: o.com, backend: app}, {path_prefix: /n, backend: other}",
+                "o.com",
+                "/n",
+                "a",
+            ),
+            (
+                "{path_prefix: /n, backend: other}, {host: o.com, backend: app}",
+                "o.com",
+                "/n",
+                "other",
+            ),
+        ];
+        for (sequence, (routes, host, path, expected)) in (2..).zip(changes) {
+            let applied = apply(&mut proxy, &spec(routes, &a), sequence).await;
+            assert_eq!(
+                (applied.change, applied.pid),
+                (ApplyMethod::Runtime, first.pid),
+                "{applied:?}"
+            );
+            assert_eq!(served_by(web(), host, path).await, expected, "{routes}");
+            let again = apply(&mut proxy, &spec(routes, &a), sequence).await;
+            assert_eq!(again.change, ApplyMethod::Nothing, "{again:?}");
+        }
+        // An HAProxy started manually from the file routes the same way.
+        kill(first.pid, Signal::KILL);
+        wait_until("HAProxy exits", async || !is_running(first.pid)).await;
+        let started = std::process::Command::new("haproxy")
+            .args(["-D", "-f"])
+            .arg(home.path().join("haproxy.cfg"))
+            .status();
+        assert!(started.unwrap().success());
+        assert_eq!(served_by(web(), "o.com", "/n").await, "other");
+        assert_eq!(served_by(web(), "o.com", "/").await, "a");
+        let dirs = std::fs::read_dir(home.path().join("maps")).unwrap().count();
+        assert!(dirs <= 2, "{dirs} map directories remain");
+    });
+}
+
+#[test]
+fn drift_is_repaired_and_reported() {
+    sandboxed(async || {
+        let (home, mut proxy) = Home::with_proxy().await;
+        let a = server("a", spawn_app("a").await);
+        let desired = spec("{host: o.com, backend: other}", &a);
+        let first = apply(&mut proxy, &desired, 1).await;
+        let socket = socket(&home, 1);
+        let maps = socket.maps().await.unwrap();
+        let hosts = maps
+            .iter()
+            .find(|map| map.path.ends_with("web.hosts.map"))
+            .unwrap();
+        for command in [
+            "set server app/a state maint".to_owned(),
+            "disable frontend web".to_owned(),
+            "add server app/x 127.0.0.1:1".to_owned(),
+            "enable server app/x".to_owned(),
+            format!("del map #{} o.com", hosts.id),
+        ] {
+            run_command(&socket, &command).await;
+        }
+        let applied = apply(&mut proxy, &desired, 1).await;
+        assert_eq!(
+            (applied.change, applied.pid),
+            (ApplyMethod::Runtime, first.pid),
+            "{applied:?}"
+        );
+        let drift = proxy.drift().join("\n");
+        for expected in [
+            "app/a is in state maint",
+            "frontend web",
+            "app/x was added",
+            "map web.hosts",
+        ] {
+            assert!(drift.contains(expected), "{drift}");
+        }
+        assert_eq!(served_by(web(), "x", "/").await, "a");
+        assert_eq!(served_by(web(), "o.com", "/").await, "other");
+        let unchanged = apply(&mut proxy, &desired, 1).await;
+        assert_eq!(unchanged.change, ApplyMethod::Nothing, "{unchanged:?}");
+        assert_eq!(proxy.drift(), Vec::<String>::new());
+    });
+}
+
+#[test]
+fn health_survives_reload_unless_server_moved() {
+    sandboxed(async || {
+        let (home, mut proxy) = Home::with_proxy().await;
+        let address = spawn_app("up").await;
+        let up = server("up", address);
+        let text = |seconds: u16, down: u16| {
+            format!(
+                "version: 1\nfrontends:\n- {{name: web, timeouts: {{client: {seconds}s}}, binds: [{{port: 8080}}], default_backend: app}}\nbackends:\n\
+                 - name: app\n  health_check: {{type: tcp, interval: 100ms, fall: 2}}\n  servers: [{up}, {{name: down, address: 127.0.0.1, port: {down}}}]\n"
+            )
+        };
+        apply(&mut proxy, &text(10, 1), 1).await;
+        let first = socket(&home, 1);
+        wait_until("one server is down and the other was checked", async || {
+            let stat = first.stat().await.unwrap();
+            stat.server("app", "down").unwrap().status() == "DOWN"
+                && stat
+                    .server("app", "up")
+                    .unwrap()
+                    .field("check_status")
+                    .is_some_and(|check| check.ends_with("L4OK"))
+        })
+        .await;
+        let applied = apply(&mut proxy, &text(11, 1), 2).await;
+        assert_eq!(applied.change, ApplyMethod::Reload);
+        let stat = socket(&home, 2).stat().await.unwrap();
+        assert_eq!(stat.server("app", "down").unwrap().status(), "DOWN");
+        let up_now = stat.server("app", "up").unwrap();
+        assert_eq!(up_now.status(), "UP");
+        // An asterisk marks a check in progress.
+        let check = up_now.field("check_status").unwrap_or_default();
+        assert_eq!(check.trim_start_matches("* "), "L4OK", "the check result was carried over");
+        for _ in 0..20 {
+            assert_eq!(served_by(web(), "x", "/").await, "up");
+        }
+        apply(&mut proxy, &text(12, address.port()), 3).await;
+        let stat = socket(&home, 3).stat().await.unwrap();
+        assert_ne!(
+            stat.server("app", "down").unwrap().status(),
+            "DOWN",
+            "the moved server's state is reset"
+        );
+        let state_file = std::fs::read_to_string(home.path().join("server-state")).unwrap();
+        assert_eq!(
+            state_file.lines().count(),
+            2,
+            "a later start must not load stale state: {state_file}"
+        );
+    });
+}
+
+/// The timing is meaningful only in a release build. A debug build only verifies the behaviour.
+#[test]
+fn adding_server_to_large_backend_is_fast() {
+    sandboxed(async || {
+        let (_home, mut proxy) = Home::with_proxy().await;
+        let address: SocketAddr = "127.0.0.1:9".parse().unwrap();
+        let all: Vec<_> = (0..1000).map(|n| server(&format!("s{n:04}"), address)).collect();
+        apply(&mut proxy, &spec("", &all.join(", ")), 1).await;
+        let desired = render_spec(
+            &proxy,
+            &spec("", &format!("{}, {}", all.join(", "), server("x", address))),
+        );
+        let applied = proxy
+            .apply(&desired, crate::harness::revision(2))
+            .await
+            .unwrap();
+        assert_eq!(applied.change, ApplyMethod::Runtime, "{:?}", applied.plan.reason);
+        eprintln!("adding one server took {:?}", applied.duration);
+        assert!(
+            applied.duration < Duration::from_secs(1),
+            "{:?}",
+            applied.duration
+        );
+    });
+}
+
+#[test]
+fn ten_thousand_servers_are_rendered_and_planned_quickly() {
+    sandboxed(async || {
+        let (_home, mut proxy) = Home::with_proxy().await;
+        let address: SocketAddr = "127.0.0.1:9".parse().unwrap();
+        let mut text = "version: 1\nbackends:\n".to_owned();
+        for backend in 0..10 {
+            let all: Vec<_> = (0..1000).map(|n| server(&format!("s{n:04}"), address)).collect();
+            text.push_str(&format!(
+                "- {{name: b{backend}, servers: [{}]}}\n",
+                all.join(", ")
+            ));
+        }
+        text.push_str("frontends: [{name: web, binds: [{port: 8080}], default_backend: b0}]\n");
+        apply(&mut proxy, &text, 1).await;
+        let spec = hafleet_model::spec::load(&text).unwrap().spec;
+        let start = std::time::Instant::now();
+        let desired = proxy.render(&spec).unwrap();
+        let render_time = start.elapsed();
+        let plan = proxy.plan(&desired).await.unwrap();
+        let total_time = start.elapsed();
+        assert_eq!(plan.change, ApplyMethod::Nothing, "{}", plan.reason);
+        eprintln!("10,000 servers: rendered in {render_time:?}, rendered and planned in {total_time:?}");
+        assert!(total_time < Duration::from_secs(5), "{total_time:?}");
+    });
+}

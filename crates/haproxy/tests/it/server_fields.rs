@@ -1,0 +1,158 @@
+//! For every server field, a server added at runtime behaves like one loaded from the file.
+
+use std::collections::BTreeMap;
+use std::net::SocketAddr;
+
+use hafleet_haproxy::RuntimeSocket;
+use hafleet_model::report::ApplyMethod;
+
+use crate::harness::{Home, apply, sandboxed, wait_until};
+use crate::web::http_get;
+
+/// Pairs of server fields and health check fields. The check interval is also the check's timeout.
+const CASES: [(&str, &str); 15] = [
+    ("port: 9000, weight: 50", ""),
+    ("port: 9000, maxconn: {fleet: 6}", ""),
+    ("port: 9000, backup: true", ""),
+    ("port: 9000, maxconn: 5", "type: http, interval: 20ms"),
+    ("port: 9000", "type: tcp, interval: 20ms, rise: 4, fall: 5"),
+    (
+        "port: 9000",
+        "type: http, interval: 20ms, path: /up, host: a.example, expect_status: '204'",
+    ),
+    (
+        "port: 9000",
+        "type: http, interval: 20ms, port: 9000, slow_start: 1s",
+    ),
+    (
+        "port: 9443, tls: {verify: false}",
+        "type: http, interval: 250ms",
+    ),
+    (
+        "port: 9443, tls: {verify: false}",
+        "type: http, interval: 250ms, port: 9000",
+    ),
+    (
+        "port: 9443, tls: {verify: false}",
+        "type: tcp, interval: 250ms, tls: false",
+    ),
+    (
+        "port: 9000",
+        "type: http, interval: 250ms, port: 9443, tls: true",
+    ),
+    (
+        "port: 9443, tls: {verify: false, server_name: app.example.com}",
+        "type: http, interval: 250ms",
+    ),
+    // Clients request a hostname that the server's certificate does not cover.
+    (
+        "port: 9443, tls: {ca: app.pem}",
+        "type: http, interval: 250ms",
+    ),
+    (
+        "port: 9443, tls: {ca: app.pem, server_name: app.example.com}",
+        "type: http, interval: 250ms",
+    ),
+    (
+        "port: 9443, tls: {ca: app.pem, server_name: other.example.com}",
+        "type: http, interval: 250ms",
+    ),
+];
+
+/// Builds a spec with one server. Changing `maxconn` forces a reload.
+fn spec(maxconn: u64, name: &str, (fields, check): (&str, &str)) -> String {
+    let check = match check {
+        "" => String::new(),
+        check => format!("health_check: {{{check}}}, "),
+    };
+    format!(
+        "version: 1\nglobal: {{maxconn: {maxconn}}}\nfrontends:\n\
+         - {{name: web, binds: [{{port: 8080}}], default_backend: app}}\n\
+         - name: origin\n  binds: [{{port: 9000}}, {{port: 9443, tls: {{certificates: [app.pem]}}}}]\n  raw:\n\
+         \x20 - http-request return status 204 if {{ path /up }} {{ hdr(host) a.example }}\n\
+         \x20 - http-request return status 200 content-type text/plain lf-string '%[ssl_fc] %[ssl_fc_sni]'\n\
+         backends:\n- {{name: app, {check}servers: [{{name: {name}, address: 127.0.0.1, {fields}}}]}}\n"
+    )
+}
+
+/// Collects the server's state, its check results, and the response to a request through it.
+async fn snapshot(socket: &RuntimeSocket, name: &str, is_checked: bool) -> BTreeMap<String, String> {
+    let mut values = BTreeMap::new();
+    wait_until("the health checks settle", async || {
+        let stats = socket.stat().await.unwrap();
+        let stat = stats.server("app", name).unwrap();
+        let check_status = stat.field("check_status").unwrap_or_default().to_owned();
+        let has_result = !is_checked || !(check_status.is_empty() || check_status == "INI" || check_status.starts_with('*'));
+        // It takes several checks to reach UP or DOWN.
+        let is_settled = ["UP", "DOWN", "no check"].contains(&stat.status());
+        let fields = [
+            "status",
+            "uweight",
+            "act",
+            "bck",
+            "slim",
+            "check_status",
+            "check_rise",
+            "check_fall",
+            "addr",
+            "type",
+        ];
+        let fields = fields.map(|field| {
+            (
+                field.to_owned(),
+                stat.field(field).unwrap_or_default().to_owned(),
+            )
+        });
+        values = BTreeMap::from(fields);
+        has_result && is_settled
+    })
+    .await;
+    let states = socket.servers_state().await.unwrap();
+    let state = states.iter().find(|state| state.name == name).unwrap();
+    values.insert("is checked".into(), state.is_check_enabled().to_string());
+    let web: SocketAddr = "127.0.0.1:8080".parse().unwrap();
+    let response = http_get(web, "x", "/", "").await.unwrap();
+    values.insert(
+        "answer".into(),
+        format!("{} {}", response.status, response.body),
+    );
+    values
+}
+
+#[test]
+fn server_fields_behave_the_same_from_file_and_runtime_api() {
+    sandboxed(async || {
+        let (home, mut proxy) = Home::with_proxy().await;
+        home.write_certificate("app.pem", "app.example.com");
+        let mut sequence = 0;
+        for case in CASES {
+            let is_checked = !case.1.is_empty();
+            // Each case uses new server names, so that no state is carried over.
+            let (file_server, runtime_server) = (format!("w{sequence}"), format!("a{sequence}"));
+            sequence += 1;
+            let by_file = apply(&mut proxy, &spec(1000 + sequence, &file_server, case), sequence).await;
+            assert_ne!(by_file.change, ApplyMethod::Runtime, "{case:?}");
+            let socket =
+                RuntimeSocket::new(home.path().join(format!("run/haproxy-{sequence}.sock")));
+            let expected = snapshot(&socket, &file_server, is_checked).await;
+            let is_served = expected["answer"].starts_with("200");
+            assert_eq!(
+                is_served,
+                !case.0.contains("other."),
+                "{case:?}: {expected:?}"
+            );
+            let by_socket = apply(
+                &mut proxy,
+                &spec(1000 + sequence, &runtime_server, case),
+                sequence + 100,
+            )
+            .await;
+            assert_eq!(by_socket.change, ApplyMethod::Runtime, "{case:?}: {by_socket:?}");
+            assert_eq!(
+                snapshot(&socket, &runtime_server, is_checked).await,
+                expected,
+                "{case:?}"
+            );
+        }
+    });
+}

@@ -1,0 +1,240 @@
+//! The protocols used for server connections and health checks, and the response when no server is up.
+
+use std::net::SocketAddr;
+
+use hafleet_haproxy::RuntimeSocket;
+use hafleet_model::report::ApplyMethod;
+use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
+use tokio::net::{TcpListener, UnixListener};
+
+use crate::harness::{Home, apply, sandboxed, wait_until};
+use crate::web::{spawn_app, curl, serve};
+
+const WEB: &str = "http://127.0.0.1:8080";
+
+async fn wait_for_status(home: &Home, generation: u64, server: &str, status: &str) {
+    let socket = home.path().join(format!("run/haproxy-{generation}.sock"));
+    let socket = RuntimeSocket::new(socket);
+    let (backend, name) = server.split_once('/').unwrap();
+    wait_until(&format!("{server} is {status}"), async || {
+        let stats = socket.stat().await.unwrap();
+        stats.server(backend, name).unwrap().status() == status
+    })
+    .await;
+}
+
+#[test]
+fn http2_servers_work_with_and_without_tls() {
+    sandboxed(async || {
+        let (home, mut proxy) = Home::with_proxy().await;
+        home.write_certificate("site.pem", "site.example");
+        let spec = |more: &str| {
+            format!(
+                r#"version: 1
+frontends:
+- {{name: web, binds: [{{port: 8080}}], routes: [{{path_prefix: /clear, backend: clear}}], default_backend: tls}}
+- name: origin
+  binds: [{{port: 9000}}, {{port: 9443, tls: {{certificates: [site.pem]}}}}]
+  raw:
+  - http-request return status 505 unless {{ req.ver 2.0 }}
+  - http-request return status 200 content-type text/plain lf-string "%[req.ver] %[ssl_fc_alpn]"
+backends:
+- name: clear
+  proto: h2
+  health_check: {{type: http, interval: 50ms, expect_status: "200"}}
+  servers: [{{name: a, address: 127.0.0.1, port: 9000}}{more}]
+- name: tls
+  proto: h2
+  health_check: {{type: http, interval: 200ms, expect_status: "200"}}
+  servers:
+  - {{name: a, address: 127.0.0.1, port: 9443, tls: {{verify: false}}}}
+  {}
+"#,
+                match more {
+                    "" => "",
+                    _ => "- {name: b, address: 127.0.0.1, port: 9443, tls: {verify: false}}",
+                }
+            )
+        };
+        apply(&mut proxy, &spec(""), 1).await;
+        wait_for_status(&home, 1, "clear/a", "UP").await;
+        wait_for_status(&home, 1, "tls/a", "UP").await;
+        assert_eq!(curl(&[&format!("{WEB}/clear")]).body, "2.0 ");
+        assert_eq!(curl(&[WEB]).body, "2.0 h2");
+        let more = spec(", {name: b, address: 127.0.0.1, port: 9000}");
+        let applied = apply(&mut proxy, &more, 2).await;
+        assert_eq!(applied.change, ApplyMethod::Runtime, "{applied:?}");
+        wait_for_status(&home, 1, "clear/b", "UP").await;
+        wait_for_status(&home, 1, "tls/b", "UP").await;
+        for _ in 0..4 {
+            assert_eq!(curl(&[WEB]).body, "2.0 h2");
+        }
+    });
+}
+
+#[test]
+fn unix_socket_server_error_page_and_unchecked_backup_work() {
+    sandboxed(async || {
+        let (home, mut proxy) = Home::with_proxy().await;
+        let quoted_path = home.path().join("it's app.sock");
+        let socket_path = home.path().join("app.sock");
+        let listener = UnixListener::bind(&socket_path).unwrap();
+        tokio::spawn(async move {
+            while let Ok((stream, _)) = listener.accept().await {
+                tokio::spawn(serve(stream, "socket"));
+            }
+        });
+        assert!(
+            hafleet_model::spec::load(&format!(
+                "version: 1\nbackends: [{{name: a, servers: [{{name: a, address: \"{}\"}}]}}]",
+                quoted_path.display()
+            ))
+            .is_err()
+        );
+        let sorry = spawn_app("sorry").await;
+        let spec = |servers: &str| {
+            format!(
+                "version: 1\nglobal: {{user: root}}\nfrontends: [{{name: web, binds: [{{port: 8080}}], default_backend: app}}]\nbackends:\n- name: app\n  \
+                 health_check: {{type: http, interval: 50ms}}\n  error_pages:\n    503: |\n      <h1>It's back soon</h1>\n      \
+                 100 % \"sure\" $HOME\n  servers:\n{servers}"
+            )
+        };
+        let socket_path = socket_path.display();
+        let on_socket = spec(&format!("  - {{name: a, address: {socket_path}}}\n"));
+        apply(&mut proxy, &on_socket, 1).await;
+        wait_for_status(&home, 1, "app/a", "UP").await;
+        assert_eq!(curl(&[WEB]).body, "socket");
+        let dead = "  - {name: a, address: 127.0.0.1, port: 1}\n";
+        apply(&mut proxy, &spec(dead), 2).await;
+        wait_for_status(&home, 2, "app/a", "DOWN").await;
+        let response = curl(&[WEB]);
+        let page = "<h1>It's back soon</h1>\n100 % \"sure\" $HOME\n";
+        assert_eq!((response.status, response.body.as_str()), (503, page));
+        assert_eq!(response.headers["content-type"], "text/html; charset=utf-8");
+        let port = sorry.port();
+        let backup = format!(
+            "{dead}  - {{name: b, address: 127.0.0.1, port: {port}, backup: true, check: false}}\n"
+        );
+        apply(&mut proxy, &spec(&backup), 3).await;
+        wait_for_status(&home, 2, "app/b", "no check").await;
+        wait_for_status(&home, 2, "app/a", "DOWN").await;
+        assert_eq!(curl(&[WEB]).body, "sorry");
+        let again = apply(&mut proxy, &spec(&backup), 3).await;
+        assert_eq!(again.change, ApplyMethod::Nothing, "{again:?}");
+        assert_eq!(proxy.drift(), Vec::<String>::new());
+    });
+}
+
+/// Starts a server that sends `greeting`, and then `reply` after each read.
+async fn spawn_tcp_server(greeting: &'static [u8], reply: &'static [u8]) -> SocketAddr {
+    let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+    let address = listener.local_addr().unwrap();
+    tokio::spawn(async move {
+        while let Ok((mut stream, _)) = listener.accept().await {
+            tokio::spawn(async move {
+                stream.write_all(greeting).await?;
+                let mut buffer = [0; 1024];
+                while stream.read(&mut buffer).await? > 0 {
+                    stream.write_all(reply).await?;
+                }
+                std::io::Result::Ok(())
+            });
+        }
+    });
+    address
+}
+
+/// A MySQL handshake packet: protocol 10, version, thread ID, salt and capabilities.
+const MYSQL_GREETING: &[u8] = b"\x4a\0\0\0\x0a8.0.36\0\x08\0\0\0abcdefgh\0\xff\xf7\xff\x02\0\xff\xdf\x15\0\0\0\0\0\0\0\0\0\0abcdefghijkl\0mysql_native_password\0";
+
+#[test]
+fn protocol_specific_health_checks_work() {
+    sandboxed(async || {
+        let (home, mut proxy) = Home::with_proxy().await;
+        let cases: [(&str, &[u8], &[u8]); 7] = [
+            ("redis", b"", b"+PONG\r\n"),
+            ("redis", b"", b"-NOAUTH Authentication required.\r\n"),
+            ("pgsql, user: app", b"", b"R\0\0\0\x08\0\0\0\0"),
+            ("mysql", MYSQL_GREETING, b""),
+            (
+                "smtp, host: lb.example",
+                b"220 mail ESMTP\r\n",
+                b"250 mail\r\n",
+            ),
+            (
+                "ldap",
+                b"",
+                b"\x30\x0c\x02\x01\x01\x61\x07\x0a\x01\0\x04\0\x04\0",
+            ),
+            ("postgres", b"", b"R\0\0\0\x08\0\0\0\0"),
+        ];
+        let mut spec = "version: 1\nbackends:\n".to_owned();
+        let broken_port = spawn_tcp_server(b"", b"?\r\n").await.port();
+        for (index, (check, greeting, reply)) in cases.into_iter().enumerate() {
+            let port = spawn_tcp_server(greeting, reply).await.port();
+            spec += &format!(
+                "- {{name: b{index}, mode: tcp, timeouts: {{check: 1s}}, health_check: {{type: {check}, interval: 100ms}}, \
+                 servers: [{{name: up, address: 127.0.0.1, port: {port}}}, {{name: down, address: 127.0.0.1, port: {broken_port}}}]}}\n"
+            );
+        }
+        apply(&mut proxy, &spec, 1).await;
+        for index in 0..cases.len() {
+            wait_for_status(&home, 1, &format!("b{index}/up"), "UP").await;
+            wait_for_status(&home, 1, &format!("b{index}/down"), "DOWN").await;
+        }
+    });
+}
+
+#[test]
+fn servers_receive_client_address_and_certificate() {
+    sandboxed(async || {
+        let (home, mut proxy) = Home::with_proxy().await;
+        home.write_certificate("site.pem", "site.example");
+        home.write_certificate("ada.pem", "ada");
+        home.write_certificate("eve.pem", "eve");
+        let spec = |verify: &str| {
+            format!(
+                r#"version: 1
+frontends:
+- name: web
+  binds:
+  - {{port: 8080}}
+  - {{port: 8443, tls: {{certificates: [site.pem], client_ca: ada.pem, client_verify: {verify}, client_header: X-Client}}}}
+  default_backend: app
+- name: origin
+  binds: [{{port: 9000, accept_proxy: true}}]
+  raw: ['http-request return status 200 content-type text/plain lf-string "%[src] %[req.fhdr(x-client)]"']
+backends:
+- name: app
+  health_check: {{type: http, interval: 50ms}}
+  servers: [{{name: a, address: 127.0.0.1, port: 9000, send_proxy_v2: true}}, {{name: b, address: 127.0.0.1, port: 9000, send_proxy: true}}]
+"#
+            )
+        };
+        let file = |name: &str| home.path().join("certs").join(name).display().to_string();
+        let (ada, eve) = (file("ada.pem"), file("eve.pem"));
+        let tls = "https://127.0.0.1:8443";
+        let fails = |arguments: &[&str]| {
+            let mut command = std::process::Command::new("curl");
+            let command = command.args(["-sk", "-m", "5"]).args(arguments);
+            !command.arg(tls).output().unwrap().status.success()
+        };
+        apply(&mut proxy, &spec("optional"), 1).await;
+        wait_for_status(&home, 1, "app/a", "UP").await;
+        wait_for_status(&home, 1, "app/b", "UP").await;
+        let forged = ["-H", "X-Client: CN=root"];
+        for _ in 0..2 {
+            let clear = ["--interface", "127.0.0.7", WEB];
+            assert_eq!(curl(&[&forged[..], &clear].concat()).body, "127.0.0.7 ");
+        }
+        assert_eq!(curl(&[&forged[..], &[tls]].concat()).body, "127.0.0.1 ");
+        let authenticated = curl(&[&forged[..], &["--cert", &ada, tls]].concat());
+        assert_eq!(authenticated.body, "127.0.0.1 CN=rcgen self signed cert");
+        assert!(fails(&["--cert", &eve]), "the client certificate is untrusted");
+        apply(&mut proxy, &spec("required"), 2).await;
+        assert!(fails(&[]));
+        assert_eq!(curl(&["--cert", &ada, tls]).status, 200);
+        apply(&mut proxy, &spec("none"), 3).await;
+        assert_eq!(curl(&[tls]).status, 200);
+    });
+}

@@ -1,0 +1,145 @@
+//! Servers that were taken out of service manually stay out of service when an agent takes over.
+
+use std::process::Command;
+use std::time::Duration;
+
+use hafleet_haproxy::runtime::{AdminState, Command as Words};
+use hafleet_haproxy::{ProcessMode, Proxy, RuntimeSocket, Settings};
+use hafleet_model::report::ApplyMethod;
+use rustix::process::Signal;
+
+use crate::harness::{
+    Home, is_running, kill, render_spec, revision, sandboxed, sandboxed_as_root, wait_until,
+};
+
+async fn run_command(socket: &RuntimeSocket, command: &str) {
+    let arguments: Vec<_> = command.split(' ').collect();
+    socket.execute(&Words::new(&arguments).unwrap()).await.unwrap();
+}
+
+async fn admin_state(socket: &RuntimeSocket, server: &str) -> AdminState {
+    let states = socket.servers_state().await.unwrap();
+    states.get("app", server).unwrap().admin()
+}
+
+fn spec(seconds: u16) -> String {
+    format!(
+        "version: 1\nfrontends: [{{name: web, timeouts: {{client: {seconds}s}}, binds: [{{port: 8080}}], default_backend: app}}]\nbackends:\n\
+         - name: app\n  servers:\n  - {{name: one, address: 127.0.0.1, port: 81}}\n  - {{name: two, address: 127.0.0.1, port: 82}}\n  \
+         - {{name: three, address: 127.0.0.1, port: 83}}\n"
+    )
+}
+
+/// Applies the spec as the data plane does, inspecting the servers first.
+async fn reconcile(proxy: &mut Proxy, seconds: u16, sequence: u64) -> ApplyMethod {
+    proxy.sync_manual_states().await;
+    let desired = render_spec(proxy, &spec(seconds));
+    let applied = proxy.apply(&desired, revision(sequence)).await.unwrap();
+    applied.change
+}
+
+#[test]
+fn manual_state_set_without_agent_persists_until_cleared() {
+    sandboxed(async || {
+        let home = Home::new();
+        let socket = |generation: u64| {
+            RuntimeSocket::new(home.path().join(format!("run/haproxy-{generation}.sock")))
+        };
+        let mut proxy = home.open().await;
+        reconcile(&mut proxy, 100, 1).await;
+        // While an agent runs, a manual change is reverted.
+        run_command(&socket(1), "set server app/three state maint").await;
+        assert_eq!(reconcile(&mut proxy, 100, 1).await, ApplyMethod::Runtime);
+        assert_eq!(admin_state(&socket(1), "three").await, AdminState::Ready);
+        drop(proxy);
+        run_command(&socket(1), "set server app/one state maint").await;
+        run_command(&socket(1), "set server app/two state drain").await;
+
+        let mut proxy = home.open().await;
+        reconcile(&mut proxy, 100, 1).await;
+        assert_eq!(admin_state(&socket(1), "one").await, AdminState::Maint);
+        assert_eq!(admin_state(&socket(1), "two").await, AdminState::Drain);
+        assert_eq!(reconcile(&mut proxy, 101, 2).await, ApplyMethod::Reload);
+        drop(proxy);
+        let mut proxy = home.open().await;
+        assert_eq!(reconcile(&mut proxy, 102, 3).await, ApplyMethod::Reload);
+        assert_eq!(admin_state(&socket(3), "one").await, AdminState::Maint);
+        assert_eq!(admin_state(&socket(3), "two").await, AdminState::Drain);
+
+        // The state can be cleared through HAProxy or through hafleet.
+        run_command(&socket(3), "set server app/one state ready").await;
+        reconcile(&mut proxy, 102, 3).await;
+        assert_eq!(admin_state(&socket(3), "one").await, AdminState::Ready);
+        proxy.inspector().manual_states().release("app", "two");
+        reconcile(&mut proxy, 102, 3).await;
+        assert_eq!(admin_state(&socket(3), "two").await, AdminState::Ready);
+        proxy.stop(Duration::from_secs(1)).await;
+    });
+}
+
+/// Sets up an existing service with its own configuration, and returns the agent's settings for it.
+fn existing_service(home: &Home) -> Settings {
+    let dir = home.path().canonicalize().unwrap();
+    let config = dir.join("theirs.cfg");
+    let text = format!(
+        "global\n    stats socket {0}/theirs.sock mode 600 level admin\n    server-state-file {0}/theirs.state\n\
+         defaults\n    mode http\n    timeout client 1s\n    timeout server 1s\n    timeout connect 1s\n\
+         frontend web\n    bind :8080\n    default_backend app\nbackend app\n    server one 127.0.0.1:81\n    \
+         server two 127.0.0.1:82\n    server three 127.0.0.1:83 disabled\n",
+        dir.display()
+    );
+    std::fs::write(&config, text).unwrap();
+    let script = dir.join("init");
+    let text = format!(
+        "#!/bin/sh\ncd '{}'\ncase $1 in\nstart) exec haproxy -D -f theirs.cfg -p its.pid ;;\n\
+         reload) exec haproxy -D -f theirs.cfg -p its.pid -sf $(cat its.pid) ;;\nesac\n",
+        dir.display()
+    );
+    let text = text.replace("-f theirs.cfg", &format!("-f {}", config.display()));
+    std::fs::write(&script, text).unwrap();
+    let executable = std::os::unix::fs::PermissionsExt::from_mode(0o755);
+    std::fs::set_permissions(&script, executable).unwrap();
+    let mut settings = home.settings();
+    settings.config_file = Some(config);
+    settings.process = ProcessMode::Sysvinit { script };
+    settings
+}
+
+#[test]
+#[ignore = "needs root"]
+fn adopted_service_keeps_servers_out_of_service() {
+    sandboxed_as_root(async || {
+        for keeps_running in [true, false] {
+            let home = Home::new();
+            let settings = existing_service(&home);
+            let service_socket = RuntimeSocket::new(home.path().join("theirs.sock"));
+            let init = || Command::new(home.path().join("init"));
+            assert!(init().arg("start").status().unwrap().success());
+            run_command(&service_socket, "set server app/one state maint").await;
+            if !keeps_running {
+                // Save the server state before stopping, as some systemd units do.
+                let save_and_kill = "echo 'show servers state' | python3 -c \"import socket,sys; s=socket.socket(socket.AF_UNIX); \
+                             s.connect('theirs.sock'); s.sendall(sys.stdin.buffer.read()); \
+                             open('theirs.state','wb').write(s.makefile('rb').read())\" && kill -9 $(cat its.pid)";
+                let mut save = Command::new("sh");
+                save.current_dir(home.path()).args(["-c", save_and_kill]);
+                assert!(save.status().unwrap().success());
+                wait_until("the service's HAProxy exits", async || service_socket.info().await.is_err()).await;
+            }
+            let mut proxy = Proxy::open(settings).await.unwrap();
+            reconcile(&mut proxy, 100, 1).await;
+            let agent_socket = RuntimeSocket::new(home.path().join("run/haproxy-1.sock"));
+            for (server, expected) in [
+                ("one", AdminState::Maint),
+                ("two", AdminState::Ready),
+                ("three", AdminState::Maint),
+            ] {
+                assert_eq!(admin_state(&agent_socket, server).await, expected, "{server} {keeps_running}");
+            }
+            assert_eq!(reconcile(&mut proxy, 100, 1).await, ApplyMethod::Nothing);
+            let pid = proxy.observe().await.pid.unwrap();
+            kill(pid, Signal::KILL);
+            wait_until("HAProxy exits", async || !is_running(pid)).await;
+        }
+    });
+}

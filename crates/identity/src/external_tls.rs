@@ -1,0 +1,149 @@
+//! TLS connections to servers outside the fleet, such as the stats page of a standalone HAProxy.
+
+use std::io;
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+
+use rustls::client::danger::{ServerCertVerified, ServerCertVerifier};
+use rustls::pki_types::pem::PemObject as _;
+use rustls::pki_types::{CertificateDer, InvalidDnsNameError, ServerName, UnixTime};
+use rustls::{ClientConfig, RootCertStore};
+use tokio::io::{AsyncRead, AsyncWrite};
+use tokio_rustls::TlsConnector;
+use tokio_rustls::client::TlsStream;
+
+use crate::credentials::provider;
+use crate::verify::signature_checks;
+
+/// A failure to load CAs for, or connect to, an external server.
+#[derive(Debug, thiserror::Error)]
+#[expect(missing_docs, reason = "messages say what their fields are")]
+pub enum ExternalTlsError {
+    #[error("{}: {reason}", path.display())]
+    CaFile { path: PathBuf, reason: String },
+    #[error("no trusted CA certificates found; specify a CA file")]
+    NoTrustedCa,
+    #[error("{host:?} is not a valid TLS server name")]
+    Name {
+        host: String,
+        source: InvalidDnsNameError,
+    },
+    #[error("TLS handshake failed: {0}")]
+    Handshake(#[from] io::Error),
+}
+
+/// A TLS client configuration with the CAs that are trusted for external servers.
+#[derive(Clone)]
+pub struct ExternalTrust(Arc<ClientConfig>);
+
+impl ExternalTrust {
+    /// Trusts the CAs in the PEM `file`, or the system's CAs if there is no file.
+    ///
+    /// # Errors
+    /// Fails if the file is unreadable or no CA is found.
+    pub fn load(file: Option<&Path>) -> Result<Self, ExternalTlsError> {
+        let mut roots = RootCertStore::empty();
+        match file {
+            Some(path) => {
+                let invalid = |reason: String| ExternalTlsError::CaFile {
+                    path: path.to_owned(),
+                    reason,
+                };
+                let certificates = CertificateDer::pem_file_iter(path);
+                for certificate in certificates.map_err(|error| invalid(error.to_string()))? {
+                    let certificate = certificate.map_err(|error| invalid(error.to_string()))?;
+                    roots
+                        .add(certificate)
+                        .map_err(|error| invalid(error.to_string()))?;
+                }
+            }
+            None => {
+                roots.add_parsable_certificates(rustls_native_certs::load_native_certs().certs);
+            }
+        }
+        Self::from_roots(roots)
+    }
+
+    /// Trusts the CAs in `pem`. `origin` names their source in error messages.
+    ///
+    /// # Errors
+    /// Fails if `pem` is malformed or contains no CA.
+    pub fn from_pem(pem: &str, origin: &str) -> Result<Self, ExternalTlsError> {
+        let mut roots = RootCertStore::empty();
+        for certificate in CertificateDer::pem_slice_iter(pem.as_bytes()) {
+            let added = certificate.map_err(|error| error.to_string());
+            let added = added
+                .and_then(|certificate| roots.add(certificate).map_err(|error| error.to_string()));
+            added.map_err(|reason| ExternalTlsError::CaFile {
+                path: origin.into(),
+                reason,
+            })?;
+        }
+        Self::from_roots(roots)
+    }
+
+    fn from_roots(roots: RootCertStore) -> Result<Self, ExternalTlsError> {
+        if roots.is_empty() {
+            return Err(ExternalTlsError::NoTrustedCa);
+        }
+        let config = ClientConfig::builder().with_root_certificates(roots);
+        Ok(Self(Arc::new(config.with_no_client_auth())))
+    }
+
+    /// Returns the configuration, for clients that open their own connections.
+    pub fn config(&self) -> ClientConfig {
+        ClientConfig::clone(&self.0)
+    }
+
+    /// Trusts any server, as external health checks do. Use this only for probes that send no secret and only test
+    /// whether a server responds.
+    ///
+    /// # Errors
+    /// Fails if rustls supports none of its default protocol versions.
+    pub fn insecure() -> Result<Self, rustls::Error> {
+        let config = ClientConfig::builder_with_provider(provider())
+            .with_safe_default_protocol_versions()?
+            .dangerous()
+            .with_custom_certificate_verifier(Arc::new(NoVerification))
+            .with_no_client_auth();
+        Ok(Self(Arc::new(config)))
+    }
+
+    /// Performs a TLS handshake over `stream` with the server named `host`.
+    ///
+    /// # Errors
+    /// Fails if `host` is invalid or the server cannot be authenticated.
+    pub async fn connect<S: AsyncRead + AsyncWrite + Unpin>(
+        &self,
+        stream: S,
+        host: &str,
+    ) -> Result<TlsStream<S>, ExternalTlsError> {
+        let name = ServerName::try_from(host.to_owned());
+        let name = name.map_err(|source| ExternalTlsError::Name {
+            host: host.to_owned(),
+            source,
+        })?;
+        Ok(TlsConnector::from(Arc::clone(&self.0))
+            .connect(name, stream)
+            .await?)
+    }
+}
+
+/// Accepts any certificate, provided that the server has its private key.
+#[derive(Debug)]
+pub(crate) struct NoVerification;
+
+impl ServerCertVerifier for NoVerification {
+    fn verify_server_cert(
+        &self,
+        _: &CertificateDer<'_>,
+        _: &[CertificateDer<'_>],
+        _: &ServerName<'_>,
+        _: &[u8],
+        _: UnixTime,
+    ) -> Result<ServerCertVerified, rustls::Error> {
+        Ok(ServerCertVerified::assertion())
+    }
+
+    signature_checks!();
+}

@@ -1,0 +1,114 @@
+//! The listener for HTTP/1.1 clients, which uses TLS with an optional client certificate, or plain TCP on loopback.
+//!
+//! A presented certificate is verified as on the agent port. A client without one is anonymous, and the HTTP service
+//! decides what it may do.
+
+use std::io;
+use std::net::SocketAddr;
+use std::sync::Arc;
+
+use tokio::net::{TcpListener, TcpStream};
+use tokio_rustls::TlsAcceptor;
+use tokio_rustls::server::TlsStream;
+use tokio_util::either::Either;
+
+use crate::accept::{Caller, HandshakeError, IncomingError, AcceptStream, peer_caller, accept_tls};
+use crate::admission::{ConnectionLimits, ConnectionPermit};
+use crate::credentials::Credentials;
+use crate::live::LiveCredentials;
+use crate::stream::PeerStream;
+
+/// The client of an HTTP connection, as far as the transport identifies it.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct HttpPeer {
+    pub remote: SocketAddr,
+    /// The holder of the client certificate, if one was presented.
+    pub caller: Option<Caller>,
+    /// The UID of a local client. `None` if it was not looked up or is unknown.
+    pub uid: Option<u32>,
+}
+
+/// A function that returns the UID of the process at the other end of a loopback connection, if known. It may block.
+pub type UidLookup = Arc<dyn Fn(&TcpStream) -> Option<u32> + Send + Sync>;
+
+/// A plain or TLS connection from an HTTP client.
+pub type HttpStream = PeerStream<Either<TcpStream, Box<TlsStream<TcpStream>>>, HttpPeer>;
+
+pub type HttpIncoming = AcceptStream<HttpStream>;
+
+impl HttpIncoming {
+    /// Accepts connections on `listener`, over TLS if `credentials` is set. Plain connections can be eavesdropped on,
+    /// so use them only on loopback. For a loopback client, calls `uid_lookup` once before reading anything. Requires a
+    /// tokio runtime.
+    ///
+    /// # Errors
+    /// Fails if rustls rejects the certificate or key.
+    pub fn listen(
+        listener: TcpListener,
+        credentials: Option<&Credentials>,
+        limits: ConnectionLimits,
+        uid_lookup: Option<UidLookup>,
+    ) -> Result<Self, IncomingError> {
+        let tls = match credentials {
+            Some(credentials) => {
+                let acceptor = TlsAcceptor::from(credentials.http_server_config()?);
+                Some((acceptor, credentials.live()))
+            }
+            None => None,
+        };
+        Self::start(listener, limits, move |stream, remote, permit| {
+            let uid_lookup = uid_lookup.clone().filter(|_| remote.ip().is_loopback());
+            identify_peer(tls.clone(), uid_lookup, stream, remote, permit)
+        })
+    }
+}
+
+async fn identify_peer(
+    tls: Option<(TlsAcceptor, Arc<LiveCredentials>)>,
+    uid_lookup: Option<UidLookup>,
+    stream: TcpStream,
+    remote: SocketAddr,
+    permit: ConnectionPermit,
+) -> Result<HttpStream, HandshakeError> {
+    let (stream, uid) = match uid_lookup {
+        Some(lookup) => look_up_uid(lookup, stream).await.map_err(HandshakeError::Io)?,
+        None => (stream, None),
+    };
+    let peer = |caller| HttpPeer {
+        remote,
+        caller,
+        uid,
+    };
+    let Some((acceptor, live)) = tls else {
+        let stream = PeerStream::new(Either::Left(stream), peer(None));
+        return Ok(stream.with_permit(permit.into_anonymous()));
+    };
+    let stream = accept_tls(&acceptor, stream).await?;
+    let caller = peer_caller(&stream, remote)?;
+    let permit = match &caller {
+        Some(caller) => permit
+            .authenticate(&caller.identity)
+            .map_err(HandshakeError::OverLimit)?,
+        None => permit.into_anonymous(),
+    };
+    let guard = live.guard(stream.get_ref().1.peer_certificates().unwrap_or_default());
+    let stream = PeerStream::new(Either::Right(Box::new(stream)), peer(caller));
+    Ok(stream.with_guard(Some(guard)).with_permit(permit))
+}
+
+/// Runs `lookup` on a blocking thread, and returns the stream with the client's UID.
+async fn look_up_uid(lookup: UidLookup, stream: TcpStream) -> io::Result<(TcpStream, Option<u32>)> {
+    #[expect(
+        clippy::disallowed_methods,
+        reason = "the kernel responds immediately, and `Admission` bounds the number of concurrent lookups"
+    )]
+    let task = tokio::task::spawn_blocking(move || {
+        let uid = lookup(&stream);
+        (stream, uid)
+    });
+    Ok(task.await?)
+}
+
+#[cfg(test)]
+#[path = "http_listener_tests.rs"]
+mod tests;

@@ -1,0 +1,111 @@
+//! Tests of which servers a join token trusts, and of the join port's limits.
+
+use hafleet_model::NodeId;
+use hafleet_model::secrets::Confidential;
+use jiff::Timestamp;
+use rustls::pki_types::pem::PemObject as _;
+use tokio::task::JoinHandle;
+use tokio::time::timeout;
+use tonic::transport::Server;
+
+use super::*;
+use crate::accept::HANDSHAKE_TIMEOUT;
+use crate::root_ca::RootCa;
+use crate::handshake_tests::{root_ca, issue, node};
+
+async fn serve(credentials: &Credentials) -> (SocketAddr, JoinHandle<()>) {
+    let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+    let incoming = JoinIncoming::new(listener, credentials, ConnectionLimits::default()).unwrap();
+    let address = incoming.local_addr();
+    let (_, health) = tonic_health::server::health_reporter();
+    let task = tokio::spawn(async move {
+        let server = Server::builder().add_service(health);
+        let _ = server.serve_with_incoming(incoming).await;
+    });
+    (address, task)
+}
+
+fn token(fleet: &str, ca: &RootCa, address: SocketAddr) -> JoinToken {
+    let der = CertificateDer::from_pem_slice(ca.certificate_pem().as_bytes()).unwrap();
+    JoinToken {
+        id: "x".into(),
+        secret: Confidential::new("y"),
+        fleet: FleetName::new(fleet).unwrap(),
+        node: Some(NodeId::new("lb9").unwrap()),
+        root_ca_digest: Digest::of(der.as_ref()),
+        join_address: address,
+        expires_at: Timestamp::MAX,
+    }
+}
+
+#[tokio::test]
+async fn server_must_match_the_tokens_ca_and_fleet() {
+    let shop = root_ca("shop");
+    let server = issue(&shop, node("lb1"));
+    let (address, task) = serve(&server).await;
+    let target = address.to_string();
+    let valid_token = token("shop", &shop, address);
+    assert_eq!(server.root_ca_digest(), Some(valid_token.root_ca_digest));
+    join_channel(&valid_token, &target).await.unwrap();
+    for (foreign_token, expected) in [
+        (
+            token("shop", &root_ca("shop"), address),
+            TlsRejection::UnknownCa,
+        ),
+        (
+            token("other", &shop, address),
+            TlsRejection::OtherFleet {
+                found: FleetName::new("shop").unwrap(),
+            },
+        ),
+    ] {
+        match join_channel(&foreign_token, &target).await {
+            Err(ConnectError::RejectedLocally { refusal: rejection, .. }) => assert_eq!(rejection, expected),
+            other => panic!("{other:?}"),
+        }
+    }
+    task.abort();
+}
+
+#[tokio::test]
+async fn one_address_cannot_exhaust_the_join_port() {
+    let shop = root_ca("shop");
+    let (address, task) = serve(&issue(&shop, node("lb1"))).await;
+    let mut idle_connections = Vec::new();
+    for _ in 0..MAX_CONNECTIONS {
+        let socket = tokio::net::TcpSocket::new_v4().unwrap();
+        socket.bind("127.0.0.2:0".parse().unwrap()).unwrap();
+        idle_connections.push(socket.connect(address).await);
+    }
+    let valid_token = token("shop", &shop, address);
+    let target = address.to_string();
+    let joined = timeout(HANDSHAKE_TIMEOUT, join_channel(&valid_token, &target));
+    joined.await.unwrap().unwrap();
+    task.abort();
+}
+
+#[tokio::test]
+async fn presented_ca_must_have_signed_the_server_certificate() {
+    // The root CA certificate is public, so an impostor can include it in its chain.
+    let (shop, impostor_ca) = (root_ca("shop"), root_ca("shop"));
+    let forged = issue(&impostor_ca, node("lb1"));
+    let both_cas = format!("{}{}", impostor_ca.certificate_pem(), shop.certificate_pem());
+    let issued = impostor_ca.issue(&crate::IssueRequest::new(node("lb1"))).unwrap();
+    let pem = [both_cas.as_str(), &issued.certificate_pem, &issued.key_pem].map(str::as_bytes);
+    let files = crate::IdentityFiles::from_directory("test".as_ref());
+    let with_both_cas = Credentials::from_pem(pem, &files, std::time::SystemTime::now()).unwrap();
+    forged.replace(&with_both_cas).unwrap();
+    let (address, task) = serve(&forged).await;
+    let result = join_channel(&token("shop", &shop, address), &address.to_string()).await;
+    assert!(
+        matches!(
+            result,
+            Err(ConnectError::RejectedLocally {
+                refusal: TlsRejection::UnknownCa,
+                ..
+            })
+        ),
+        "{result:?}"
+    );
+    task.abort();
+}

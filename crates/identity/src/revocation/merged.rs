@@ -1,0 +1,141 @@
+//! The union of all installed CRLs.
+//!
+//! Revocations accumulate: an entry stays in force even if its CA's later CRLs omit it. Access therefore cannot be
+//! restored accidentally by two admins who revoke concurrently, by an outdated copy of the CA directory, or by an older
+//! CLI that does not support holders.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+
+use hafleet_model::{Digest, NodeId};
+use jiff::Timestamp;
+use rustls::pki_types::CertificateDer;
+
+use super::{CaId, Holder, RevocationList};
+use crate::certificate::{RevocationKey, Serial};
+
+/// The newest CRL of each CA, plus any older CRLs with entries that it lacks.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct Revocations {
+    /// Newest first.
+    lists: BTreeMap<CaId, Vec<Arc<RevocationList>>>,
+    serials: BTreeSet<Serial>,
+    holders: BTreeMap<Holder, Timestamp>,
+    /// The cutoffs of nodes that the fleet has removed. These appear in no CRL.
+    removed_nodes: BTreeMap<NodeId, Timestamp>,
+}
+
+impl Revocations {
+    /// Returns whether a certificate is revoked. Serial numbers are long and random, so they are unique across the
+    /// fleet's CAs.
+    pub fn is_revoked(&self, certificate: &RevocationKey) -> bool {
+        let holder = certificate.holder.as_ref();
+        let cutoff = holder.and_then(|holder| self.revoked_before(holder));
+        self.serials.contains(&certificate.serial)
+            || cutoff.is_some_and(|cutoff| certificate.held_since < cutoff)
+    }
+
+    /// Returns the cutoff of `holder`, or `None` if at most individual certificates of the holder are revoked.
+    pub fn revoked_before(&self, holder: &Holder) -> Option<Timestamp> {
+        let removed_at = match holder {
+            Holder::Node(node) => self.removed_nodes.get(node),
+            _ => None,
+        };
+        self.holders.get(holder).max(removed_at).copied()
+    }
+
+    /// Replaces the set of removed nodes.
+    pub(crate) fn with_removed_nodes(self, removed_nodes: BTreeMap<NodeId, Timestamp>) -> Self {
+        Self { removed_nodes, ..self }
+    }
+
+    /// Returns the latest cutoff of any holder or removed node.
+    pub fn latest_cutoff(&self) -> Option<Timestamp> {
+        self.holders
+            .values()
+            .chain(self.removed_nodes.values())
+            .copied()
+            .max()
+    }
+
+    /// Returns the CRLs as concatenated PEM, the format of an identity's CRL file.
+    pub fn to_pem(&self) -> String {
+        self.lists().map(|list| list.to_pem()).collect()
+    }
+
+    /// Returns the CRLs grouped by CA, newest first within each group.
+    pub fn lists(&self) -> impl Iterator<Item = &Arc<RevocationList>> {
+        self.lists.values().flatten()
+    }
+
+    /// Returns the CRLs of the CA with `ca_id`, newest first.
+    pub fn lists_from(&self, ca_id: &str) -> &[Arc<RevocationList>] {
+        let mut lists = self.lists.iter();
+        let entry = lists.find(|(id, _)| id.as_str() == ca_id);
+        entry.map_or(&[][..], |(_, lists)| lists.as_slice())
+    }
+
+    /// Returns the newest CRL number of each CA.
+    pub fn numbers(&self) -> BTreeMap<String, u64> {
+        let newest = self.lists.iter();
+        let newest = newest.filter_map(|(ca_id, lists)| Some((ca_id, lists.first()?)));
+        newest
+            .map(|(ca_id, list)| (ca_id.to_string(), list.number()))
+            .collect()
+    }
+
+    /// Returns one digest per CA, which is equal on two nodes if they have the same CRLs from that CA.
+    pub fn digests(&self) -> BTreeMap<String, Digest> {
+        let digest = |lists: &Vec<Arc<RevocationList>>| {
+            let concatenated: String = lists.iter().map(|list| list.digest().to_string()).collect();
+            Digest::of(concatenated.as_bytes())
+        };
+        let lists = self.lists.iter();
+        lists
+            .map(|(ca_id, lists)| (ca_id.to_string(), digest(lists)))
+            .collect()
+    }
+
+    /// Returns a copy that includes `list`, or `None` if an installed CRL supersedes it.
+    pub fn with_list(&self, list: RevocationList) -> Option<Self> {
+        let installed = self.lists_from(list.signer().as_str());
+        let supersedes = |newer: &RevocationList, older: &RevocationList| {
+            newer.number() >= older.number() && newer.covers(older)
+        };
+        if installed.iter().any(|existing| supersedes(existing, &list)) {
+            return None;
+        }
+        let mut lists = self.lists.clone();
+        let ca_lists = lists.entry(list.signer().clone()).or_default();
+        ca_lists.retain(|existing| !supersedes(&list, existing));
+        ca_lists.push(Arc::new(list));
+        ca_lists.sort_by_key(|list| std::cmp::Reverse((list.number(), list.digest())));
+        Some(Self::from(lists).with_removed_nodes(self.removed_nodes.clone()))
+    }
+
+    /// Returns a copy with only the CRLs that one of `cas` signed.
+    pub(crate) fn signed_by(&self, cas: &[CertificateDer<'_>]) -> Self {
+        let ids = CaId::from_certificates(cas);
+        let mut lists = self.lists.clone();
+        lists.retain(|ca_id, _| ids.contains(ca_id));
+        Self::from(lists).with_removed_nodes(self.removed_nodes.clone())
+    }
+}
+
+impl From<BTreeMap<CaId, Vec<Arc<RevocationList>>>> for Revocations {
+    fn from(lists: BTreeMap<CaId, Vec<Arc<RevocationList>>>) -> Self {
+        let all_lists = || lists.values().flatten();
+        let revoked = all_lists().flat_map(|list| list.revoked());
+        let mut holders = BTreeMap::new();
+        for (holder, cutoff) in all_lists().flat_map(|list| list.holders()) {
+            let latest = holders.entry(holder.clone()).or_insert(*cutoff);
+            *latest = (*latest).max(*cutoff);
+        }
+        Self {
+            serials: revoked.map(|revoked| revoked.serial.clone()).collect(),
+            holders,
+            lists,
+            removed_nodes: BTreeMap::new(),
+        }
+    }
+}

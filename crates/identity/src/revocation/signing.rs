@@ -1,0 +1,84 @@
+//! Creation and signing of CRLs.
+
+use std::collections::BTreeMap;
+use std::time::SystemTime;
+
+use jiff::Timestamp;
+use rcgen::{CertificateRevocationListParams, Issuer, KeyPair, RevokedCertParams, SerialNumber};
+use yasna::DERWriter;
+
+use super::{Holder, PEM_LABEL, RevocationList, write_holders};
+use crate::root_ca::{ROOT_CA_VALIDITY, CaError, since_epoch};
+use crate::certificate::{Serial, to_pem};
+use crate::extension::{self, Extension};
+
+/// The entries to add to the next CRL.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct RevokeRequest {
+    /// Individual certificates to revoke.
+    pub serials: Vec<Serial>,
+    /// Holders whose existing certificates are all revoked.
+    pub holders: Vec<Holder>,
+}
+
+impl From<Vec<Serial>> for RevokeRequest {
+    fn from(serials: Vec<Serial>) -> Self {
+        Self {
+            serials,
+            holders: Vec::new(),
+        }
+    }
+}
+
+/// Signs a CRL as described in [`crate::RootCa::revoke`].
+pub(crate) fn sign_crl<'a>(
+    signer: &Issuer<'_, &KeyPair>,
+    previous: impl IntoIterator<Item = &'a RevocationList>,
+    request: &RevokeRequest,
+    now: SystemTime,
+) -> Result<String, CaError> {
+    let now = Timestamp::try_from(now).unwrap_or_default();
+    let mut serials = BTreeMap::new();
+    let mut holders = BTreeMap::new();
+    let mut number = 0;
+    for crl in previous {
+        number = number.max(crl.number());
+        for entry in crl.revoked() {
+            serials.entry(entry.serial.clone()).or_insert(entry.at);
+        }
+        for (holder, cutoff) in crl.holders() {
+            let latest = holders.entry(holder.clone()).or_insert(*cutoff);
+            *latest = (*latest).max(*cutoff);
+        }
+    }
+    for serial in &request.serials {
+        serials.entry(serial.clone()).or_insert(now);
+    }
+    for holder in &request.holders {
+        let latest: &mut Timestamp = holders.entry(holder.clone()).or_insert(now);
+        *latest = (*latest).max(now);
+    }
+    let epoch = rcgen::date_time_ymd(1970, 1, 1);
+    let entry = |(serial, at): (Serial, Timestamp)| RevokedCertParams {
+        serial_number: SerialNumber::from_slice(serial.as_bytes()),
+        revocation_time: epoch + since_epoch(at.into()),
+        reason_code: None,
+        invalidity_date: None,
+    };
+    let now = epoch + since_epoch(now.into());
+    let crl = CertificateRevocationListParams {
+        this_update: now,
+        next_update: now + ROOT_CA_VALIDITY,
+        crl_number: number.saturating_add(1).into(),
+        issuing_distribution_point: None,
+        revoked_certs: serials.into_iter().map(entry).collect(),
+        key_identifier_method: rcgen::KeyIdMethod::Sha256,
+    };
+    let crl = crl.signed_by(signer)?;
+    if holders.is_empty() {
+        return Ok(crl.pem()?);
+    }
+    let write = |writer: DERWriter<'_>| write_holders(&holders, writer);
+    let crl = extension::add(crl.der(), Extension::RevokedHolders, write, signer.key())?;
+    Ok(to_pem(PEM_LABEL, &crl))
+}

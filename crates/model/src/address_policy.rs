@@ -1,0 +1,203 @@
+//! The policy for server addresses that come from discovery or an API rather than from a user's spec.
+//!
+//! HAProxy connects from the node itself. A service that trusts local or fleet-internal connections, such as the agent,
+//! would therefore extend that trust to any client whose traffic HAProxy forwards to it.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::{IpAddr, Ipv4Addr, SocketAddr};
+
+use hafleet_haproxy_text::{parse_ip_address, plain_words};
+
+use crate::name::NodeId;
+use crate::report::NodeReport;
+use crate::spec::{Diagnostic, Spec};
+
+/// The default ports, assumed in addition to the advertised one for agents that do not report theirs (0.2.0 and
+/// earlier).
+const DEFAULT_AGENT_PORTS: [u16; 4] = [6666, 7441, 7442, 7443];
+
+/// The socket addresses on which the fleet's agents listen, indexed by port and then by IP address.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct AgentPorts(BTreeMap<u16, BTreeMap<IpAddr, NodeId>>);
+
+/// Whether an address may be used for an automatically added server.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub enum AddressVerdict {
+    Allowed,
+    /// A loopback address, which is a different machine for each node. It is allowed only if a user has opted in.
+    Loopback,
+    /// The address is never allowed. The message gives the reason and the remedy.
+    Forbidden(String),
+}
+
+impl AddressVerdict {
+    pub fn is_forbidden(&self) -> bool {
+        matches!(self, Self::Forbidden(_))
+    }
+}
+
+impl FromIterator<(NodeId, SocketAddr)> for AgentPorts {
+    fn from_iter<I: IntoIterator<Item = (NodeId, SocketAddr)>>(sockets: I) -> Self {
+        let mut by_port = BTreeMap::<u16, BTreeMap<_, _>>::new();
+        for (node, socket) in sockets {
+            let nodes = by_port.entry(socket.port()).or_default();
+            nodes.insert(canonical_ip(socket.ip()), node);
+        }
+        Self(by_port)
+    }
+}
+
+impl AgentPorts {
+    /// Collects every port of each agent, combined with every address of its node.
+    pub fn from_reports<'r>(reports: impl IntoIterator<Item = &'r NodeReport>) -> Self {
+        let sockets = reports.into_iter().flat_map(|report| {
+            let advertised: Vec<_> = report
+                .join_address
+                .into_iter()
+                .chain([report.address])
+                .collect();
+            let published = report.addresses.values().chain(&report.machine);
+            let addresses = published.copied().chain([report.data_address]);
+            let addresses: BTreeSet<_> =
+                addresses.chain(advertised.iter().map(SocketAddr::ip)).collect();
+            let reported = match &report.ports {
+                Some(reported) => reported.iter().copied().collect(),
+                None => DEFAULT_AGENT_PORTS.to_vec(),
+            };
+            let ports: BTreeSet<_> = advertised.iter().map(SocketAddr::port).chain(reported).collect();
+            let sockets_at = move |address| {
+                let sockets = ports.clone().into_iter();
+                sockets.map(move |port| (report.id.clone(), SocketAddr::new(address, port)))
+            };
+            addresses.into_iter().flat_map(sockets_at)
+        });
+        sockets.collect()
+    }
+
+    /// Returns the node whose agent a connection to `socket` could reach. A loopback address matches any node, because
+    /// each node would connect to itself.
+    pub fn node_at(&self, socket: SocketAddr) -> Option<&NodeId> {
+        let nodes = self.0.get(&socket.port())?;
+        let address = canonical_ip(socket.ip());
+        let any_if_loopback = || nodes.values().next().filter(|_| address.is_loopback());
+        nodes.get(&address).or_else(any_if_loopback)
+    }
+
+    /// Returns a node whose agent listens on `port` at any address, which prevents a wildcard bind on that port.
+    pub fn node_on_port(&self, port: u16) -> Option<&NodeId> {
+        self.0.get(&port)?.values().next()
+    }
+
+    /// Warns about static servers in `spec` that point to an agent. They are allowed, but almost always a mistake.
+    pub fn warnings(&self, spec: &Spec) -> Vec<Diagnostic> {
+        let mut targets = Vec::new();
+        for (backend_index, backend) in spec.backends.iter().enumerate() {
+            let servers = backend.servers.iter().enumerate();
+            for (index, server) in servers.filter(|(_, server)| self.0.contains_key(&server.port)) {
+                let socket = literal_socket(&server.address, server.port);
+                targets.extend(
+                    socket.map(|socket| (format!("backends[{backend_index}].servers[{index}].port"), socket)),
+                );
+            }
+            for (index, text) in backend.raw.iter().enumerate() {
+                let path = format!("backends[{backend_index}].raw[{index}]");
+                targets.extend(raw_servers(text).map(|socket| (path.clone(), socket)));
+            }
+        }
+        let texts = [
+            ("raw", &spec.raw),
+            ("template", &spec.template),
+            ("haproxy_cfg", &spec.haproxy_cfg),
+        ];
+        for (path, text) in texts {
+            let servers = text.iter().flat_map(|text| raw_servers(text));
+            targets.extend(servers.map(|socket| (path.to_owned(), socket)));
+        }
+        let warnings = targets.into_iter().filter_map(|(path, socket)| {
+            let node = self.node_at(socket)?;
+            let message = format!(
+                "{socket} is an agent port of {node}, which would be exposed to clients: use the \
+                 application's address and port"
+            );
+            Some(Diagnostic::new(path, message))
+        });
+        warnings.collect()
+    }
+
+    /// Decides whether `socket` may be used for an automatically added server.
+    pub fn check(&self, socket: SocketAddr) -> AddressVerdict {
+        let address = canonical_ip(socket.ip());
+        if let Some(kind) = reserved_kind(address) {
+            let ip = socket.ip();
+            return AddressVerdict::Forbidden(format!(
+                "{ip} is {kind} and cannot be a server: use the address at which the load balancers reach the server"
+            ));
+        }
+        match self.node_at(socket) {
+            Some(node) => AddressVerdict::Forbidden(format!(
+                "{socket} is an agent port of {node}: use the application's address and port"
+            )),
+            None if address.is_loopback() => AddressVerdict::Loopback,
+            None => AddressVerdict::Allowed,
+        }
+    }
+}
+
+/// Parses a literal address or `localhost`. Returns `None` if `host` needs a DNS lookup.
+fn literal_socket(host: &str, port: u16) -> Option<SocketAddr> {
+    let address = match host {
+        "localhost" => Ipv4Addr::LOCALHOST.into(),
+        _ => parse_ip_address(host)?,
+    };
+    Some(SocketAddr::new(address, port))
+}
+
+/// Returns the literal addresses of the `server` lines in raw HAProxy configuration.
+fn raw_servers(text: &str) -> impl Iterator<Item = SocketAddr> {
+    text.lines().filter_map(|line| {
+        let words = plain_words(line);
+        let ["server", _, address, ..] = words.as_slice() else {
+            return None;
+        };
+        let (host, port) = address.rsplit_once(':')?;
+        literal_socket(host, port.parse().ok()?)
+    })
+}
+
+/// Describes `address` if it is of a kind that no server can have.
+fn reserved_kind(address: IpAddr) -> Option<&'static str> {
+    let is_link_local = match address {
+        IpAddr::V4(v4) => v4.is_link_local(),
+        IpAddr::V6(v6) => v6.is_unicast_link_local(),
+    };
+    match address {
+        // Linux treats 0.0.0.0 as loopback, and HAProxy treats it as the address that the client connected to.
+        IpAddr::V4(v4) if v4.octets()[0] == 0 => Some("an unspecified address"),
+        IpAddr::V4(Ipv4Addr::BROADCAST) => Some("the broadcast address"),
+        _ if address.is_unspecified() => Some("an unspecified address"),
+        _ if address.is_multicast() => Some("a multicast address"),
+        _ if is_link_local => Some("a link-local address"),
+        _ => None,
+    }
+}
+
+/// Extracts the IPv4 address from a mapped or translated (RFC 4291, 2765), NAT64 (RFC 6052) or 6to4 (RFC 3056) address.
+/// Other addresses are returned unchanged.
+fn canonical_ip(address: IpAddr) -> IpAddr {
+    let IpAddr::V6(v6) = address else {
+        return address;
+    };
+    let (high, low) = match v6.segments() {
+        [0, 0, 0, 0, 0, 0, 0, 0 | 1] => return address,
+        [0, 0, 0, 0, 0, 0 | 0xffff, high, low]
+        | [0, 0, 0, 0, 0xffff, 0, high, low]
+        | [0x64, 0xff9b, 0, 0, 0, 0, high, low]
+        | [0x2002, high, low, ..] => (high, low),
+        _ => return address,
+    };
+    Ipv4Addr::from_bits((u32::from(high) << 16) | u32::from(low)).into()
+}
+
+#[cfg(test)]
+#[path = "address_policy_tests.rs"]
+mod tests;

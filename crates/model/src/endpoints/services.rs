@@ -1,0 +1,249 @@
+//! Adds discovered services to a spec, each as a backend plus a route or a frontend.
+
+use std::cmp::Reverse;
+use std::collections::{BTreeMap, BTreeSet};
+
+use hafleet_haproxy_text::{raw_binds, sections};
+
+use super::{Service, ServiceKind};
+use crate::spec::{Backend, Bind, BindAddress, Frontend, Mode, Route, ServicesSource, Spec};
+
+/// A service that cannot be added to the spec.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct SkippedService {
+    pub service: String,
+    /// The reason and the remedy.
+    pub reason: String,
+}
+
+/// Returns the services that [`effective_spec`](super::effective_spec) skips.
+pub fn skipped_services(spec: &Spec, services: &[Service]) -> Vec<SkippedService> {
+    if services.is_empty() {
+        return Vec::new();
+    }
+    if spec.haproxy_cfg.is_some() {
+        let reason = "services cannot be added to a spec that uses `haproxy_cfg`";
+        return services
+            .iter()
+            .map(|service| service.skipped(reason))
+            .collect();
+    }
+    add_services(&mut spec.clone(), services)
+}
+
+/// Adds `services` to `spec` in name order, and returns those that were skipped.
+///
+/// Their routes follow the spec's own. Because the first match wins, they are sorted from most to least specific.
+pub(super) fn add_services(spec: &mut Spec, services: &[Service]) -> Vec<SkippedService> {
+    let Some(source) = spec.discovery.services.clone() else {
+        let reason = "service discovery from etcd is not enabled: set `discovery.services`";
+        return services
+            .iter()
+            .map(|service| service.skipped(reason))
+            .collect();
+    };
+    let static_route_counts: Vec<_> = spec
+        .frontends
+        .iter()
+        .map(|frontend| frontend.routes.len())
+        .collect();
+    let mut sorted: Vec<_> = services.iter().collect();
+    sorted.sort();
+    let mut in_use = UsedResources::from_spec(spec);
+    let mut skipped = Vec::new();
+    for service in sorted {
+        let result = in_use
+            .check_name(&service.name)
+            .and_then(|()| match &service.kind {
+                ServiceKind::Http { .. } => add_routes(spec, &source, service, &mut in_use),
+                ServiceKind::Tcp { external_port } => {
+                    in_use.reserve_port(*external_port)?;
+                    spec.frontends.push(tcp_frontend(service, *external_port));
+                    Ok(Mode::Tcp)
+                }
+            });
+        match result {
+            Ok(mode) => {
+                in_use.names.insert(service.name.clone());
+                spec.backends.push(service_backend(service, mode));
+            }
+            Err(reason) => skipped.push(service.skipped(&reason)),
+        }
+    }
+    for (frontend, static_routes) in spec.frontends.iter_mut().zip(static_route_counts) {
+        frontend.routes[static_routes..].sort_by_cached_key(specificity);
+    }
+    skipped
+}
+
+impl Service {
+    fn skipped(&self, reason: &str) -> SkippedService {
+        SkippedService {
+            service: self.name.clone(),
+            reason: reason.to_owned(),
+        }
+    }
+}
+
+/// The names, ports and routes used by the spec and by the services added so far.
+struct UsedResources {
+    names: BTreeSet<String>,
+    ports: BTreeSet<u16>,
+    /// The route conditions, by frontend name.
+    matches: BTreeMap<String, BTreeSet<RouteKey>>,
+}
+
+/// A lowercase host, and a path prefix without a trailing slash.
+type RouteKey = (Option<String>, String);
+
+impl UsedResources {
+    fn from_spec(spec: &Spec) -> Self {
+        let frontends = spec.frontends.iter();
+        let matches = frontends.clone().map(|frontend| {
+            let plain = frontend.routes.iter().filter(|route| route.matches_only_host_and_path());
+            let matches = plain.map(route_key);
+            (frontend.name.clone(), matches.collect())
+        });
+        let backends = spec.backends.iter().map(|backend| backend.name.clone());
+        let names = frontends.clone().map(|frontend| frontend.name.clone());
+        let binds = frontends.clone().flat_map(|frontend| &frontend.binds);
+        let mut in_use = Self {
+            matches: matches.collect(),
+            names: names.chain(backends).collect(),
+            ports: binds.map(|bind| bind.port).collect(),
+        };
+        let raw = frontends.flat_map(|frontend| &frontend.raw);
+        raw.chain(&spec.raw).for_each(|text| in_use.record_raw(text));
+        in_use
+    }
+
+    /// Records the section names and the numeric bind ports in raw HAProxy configuration.
+    fn record_raw(&mut self, text: &str) {
+        let sections = sections(text).into_iter();
+        let proxies =
+            sections.filter(|section| ["frontend", "backend", "listen"].contains(&section.kind()));
+        self.names
+            .extend(proxies.filter_map(|section| section.name().map(str::to_owned)));
+        let binds = raw_binds(text).into_iter();
+        self.ports.extend(binds.flat_map(|bind| bind.ports));
+    }
+
+    fn check_name(&self, name: &str) -> Result<(), String> {
+        if self.names.contains(name) {
+            let reason = "a frontend, backend or another service already has this name: rename the service";
+            return Err(reason.to_owned());
+        }
+        Ok(())
+    }
+
+    fn reserve_port(&mut self, port: u16) -> Result<(), String> {
+        if self.ports.insert(port) {
+            return Ok(());
+        }
+        Err(format!(
+            "port {port} is already in use: choose another `external_port`"
+        ))
+    }
+}
+
+fn route_key(route: &Route) -> RouteKey {
+    let host = route
+        .host
+        .as_deref()
+        .map(|host| host.trim_end_matches('.').to_ascii_lowercase());
+    let path = route.path_prefix.as_deref().unwrap_or_default();
+    (host, path.trim_end_matches('/').to_owned())
+}
+
+/// Returns a sort key that orders exact hosts before wildcards before routes without a host, and longer patterns first.
+fn specificity(route: &Route) -> impl Ord + use<> {
+    let (host, path) = route_key(route);
+    let (kind, length) = match &host {
+        Some(host) if host.starts_with('*') => (1, host.len()),
+        Some(_) => (0, 0),
+        None => (2, 0),
+    };
+    (kind, Reverse(length), host, Reverse(path.len()), path)
+}
+
+/// Adds the service's route to the source's `frontend`, and also to its `tls_frontend` if the service has a
+/// certificate.
+fn add_routes(
+    spec: &mut Spec,
+    source: &ServicesSource,
+    service: &Service,
+    in_use: &mut UsedResources,
+) -> Result<Mode, String> {
+    let ServiceKind::Http {
+        domain,
+        path_prefix,
+        certificate,
+    } = &service.kind
+    else {
+        return Err("not an HTTP service".to_owned());
+    };
+    let route = Route {
+        host: domain.clone(),
+        path_prefix: path_prefix.clone(),
+        backend: service.name.clone(),
+        strip_prefix: source.strip_prefix && path_prefix.is_some(),
+        ..Route::default()
+    };
+    let tls_frontend = source.tls_frontend.as_ref().or(source.frontend.as_ref());
+    let tls_frontend = tls_frontend.filter(|_| certificate.is_some());
+    let mut reason = "no frontend is configured for the service: set `discovery.services.frontend`, and \
+         `tls_frontend` for services with `cert`".to_owned();
+    let mut is_added = false;
+    for frontend in &mut spec.frontends {
+        let is_tls = tls_frontend == Some(&frontend.name);
+        if !is_tls && source.frontend.as_ref() != Some(&frontend.name) {
+            continue;
+        }
+        let matches = in_use.matches.entry(frontend.name.clone()).or_default();
+        if !matches.insert(route_key(&route)) {
+            let name = &frontend.name;
+            reason = format!("frontend {name:?} already has a route for the same host and path");
+            continue;
+        }
+        frontend.routes.push(route.clone());
+        is_added = true;
+        if let Some(certificate) = certificate.as_ref().filter(|_| is_tls) {
+            add_certificate(frontend, certificate);
+        }
+    }
+    if is_added { Ok(Mode::Http) } else { Err(reason) }
+}
+
+fn add_certificate(frontend: &mut Frontend, certificate: &String) {
+    let binds = frontend.binds.iter_mut();
+    for tls in binds.filter_map(|bind| bind.tls.as_mut()) {
+        if !tls.certificates.contains(certificate) {
+            tls.certificates.push(certificate.clone());
+        }
+    }
+}
+
+fn tcp_frontend(service: &Service, port: u16) -> Frontend {
+    let mut frontend = Frontend::new(format!("{}:{port}", service.name), Mode::Tcp);
+    frontend.binds.push(Bind {
+        address: BindAddress::Any,
+        port,
+        tls: None,
+        accept_proxy: false,
+        http3: false,
+    });
+    frontend.default_backend = Some(service.name.clone());
+    frontend
+}
+
+fn service_backend(service: &Service, mode: Mode) -> Backend {
+    let mut backend = Backend::new(&service.name, mode);
+    if let Some(balance) = &service.balance {
+        backend.balance.clone_from(balance);
+    }
+    backend
+}
+
+#[cfg(test)]
+#[path = "services_tests.rs"]
+mod tests;

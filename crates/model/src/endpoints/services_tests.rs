@@ -1,0 +1,164 @@
+use proptest::prelude::*;
+
+use super::*;
+use crate::spec::load;
+
+fn spec() -> Spec {
+    let text = "
+version: 1
+discovery:
+  etcd: {endpoints: ['http://192.0.2.1:2379']}
+  services: {prefix: /haproxy-prod, frontend: web, tls_frontend: secure, strip_prefix: true}
+frontends:
+  - name: web
+    binds: [{port: 80}]
+    routes: [{host: Own.Test, path_prefix: /x/, backend: app}]
+    default_backend: app
+  - name: secure
+    binds: [{port: 443, tls: {certificates: [default.pem]}}]
+    default_backend: app
+backends: [{name: app}]
+";
+    load(text).unwrap().spec
+}
+
+fn http(name: &str, domain: Option<&str>, path: Option<&str>) -> Service {
+    Service {
+        name: name.into(),
+        port: 80,
+        balance: None,
+        upstreams: Vec::new(),
+        kind: ServiceKind::Http {
+            domain: domain.map(str::to_owned),
+            path_prefix: path.map(str::to_owned),
+            certificate: None,
+        },
+    }
+}
+
+fn with_certificate(mut service: Service, name: &str) -> Service {
+    if let ServiceKind::Http { certificate, .. } = &mut service.kind {
+        *certificate = Some(name.to_owned());
+    }
+    service
+}
+
+fn tcp(name: &str, external_port: u16) -> Service {
+    Service {
+        kind: ServiceKind::Tcp { external_port },
+        ..http(name, None, None)
+    }
+}
+
+fn routes(spec: &Spec, frontend: usize) -> Vec<&str> {
+    let routes = spec.frontends[frontend].routes.iter();
+    routes.map(|route| route.backend.as_str()).collect()
+}
+
+#[test]
+fn service_routes_follow_static_routes_by_specificity() {
+    let services = [
+        http("a-any", None, Some("/")),
+        http("b-path", None, Some("/long/path")),
+        http("c-wild", Some("*.test"), None),
+        http("d-wilder", Some("*.shop.test"), None),
+        http("e-host", Some("shop.test"), None),
+        http("f-host-path", Some("shop.test"), Some("/cart")),
+        http("g-host-path", Some("shop.test"), Some("/cart/now/")),
+    ];
+    let mut merged = spec();
+    assert_eq!(add_services(&mut merged, &services), []);
+    let expected = [
+        "app",
+        "g-host-path",
+        "f-host-path",
+        "e-host",
+        "d-wilder",
+        "c-wild",
+        "b-path",
+        "a-any",
+    ];
+    assert_eq!(routes(&merged, 0), expected);
+    let strips: Vec<_> = merged.frontends[0]
+        .routes
+        .iter()
+        .map(|route| route.strip_prefix)
+        .collect();
+    assert_eq!(strips, [false, true, true, false, false, false, true, true]);
+}
+
+#[test]
+fn service_with_certificate_is_added_to_tls_frontend() {
+    let secured = with_certificate(http("shop", Some("shop.test"), None), "etcd-shop.pem");
+    let mut merged = spec();
+    assert_eq!(
+        add_services(&mut merged, &[http("plain", Some("p.test"), None), secured]),
+        []
+    );
+    assert_eq!(routes(&merged, 0), ["app", "plain", "shop"]);
+    assert_eq!(routes(&merged, 1), ["shop"]);
+    let tls = merged.frontends[1].binds[0].tls.as_ref().unwrap();
+    assert_eq!(tls.certificates, ["default.pem", "etcd-shop.pem"]);
+}
+
+#[test]
+fn conflicting_services_are_skipped() {
+    let services = [
+        http("app", Some("app.test"), None),
+        http("own", Some("own.test"), Some("/x")),
+        tcp("port", 80),
+        tcp("a", 15432),
+        tcp("b", 15432),
+    ];
+    let skipped = skipped_services(&spec(), &services);
+    let names: Vec<_> = skipped.iter().map(|item| item.service.as_str()).collect();
+    assert_eq!(names, ["app", "b", "own", "port"]);
+    assert!(skipped[0].reason.contains("has this name"));
+    assert!(skipped[1].reason.contains("port 15432 is already in use"));
+    assert!(skipped[2].reason.contains("route for the same host and path"));
+}
+
+#[test]
+fn http_service_needs_a_frontend() {
+    let mut spec = spec();
+    let services = [http("shop", Some("shop.test"), None), tcp("db", 15432)];
+    spec.discovery.services.as_mut().unwrap().frontend = None;
+    let skipped = skipped_services(&spec, &services);
+    assert_eq!(skipped.len(), 1);
+    assert!(skipped[0].reason.contains("discovery.services.frontend"));
+    spec.discovery.services = None;
+    assert_eq!(skipped_services(&spec, &services).len(), 2);
+}
+
+#[test]
+fn names_and_ports_in_raw_config_conflict() {
+    let mut spec = spec();
+    spec.raw = Some("listen stats\n  bind 127.0.0.1:9000,[::1]:9100-9101 tfo\n".into());
+    spec.frontends[0].raw = vec!["bind :9200".into(), "bind abns@x".into()];
+    let services = [
+        http("stats", Some("s.test"), None),
+        tcp("a", 9000),
+        tcp("b", 9101),
+        tcp("c", 9200),
+        tcp("d", 9102),
+    ];
+    let skipped = skipped_services(&spec, &services);
+    let names: Vec<_> = skipped.iter().map(|item| item.service.as_str()).collect();
+    assert_eq!(names, ["a", "b", "c", "stats"]);
+}
+
+proptest! {
+    #[test]
+    fn result_is_independent_of_service_order(
+        parts in prop::collection::vec(("[a-c]", prop::option::of("[a-b][.]test"), prop::option::of("/[a-b]{0,2}/?")), 0..6)
+            .prop_flat_map(|parts| (Just(parts.clone()), Just(parts).prop_shuffle()))
+    ) {
+        let of = |parts: &[(String, Option<String>, Option<String>)]| {
+            let services = parts.iter().map(|(name, domain, path)| http(name, domain.as_deref(), path.as_deref()));
+            let mut placed = spec();
+            let unplaced = add_services(&mut placed, &services.collect::<Vec<_>>());
+            (placed, unplaced)
+        };
+        prop_assert_eq!(of(&parts.0), of(&parts.1));
+    }
+}

@@ -1,0 +1,79 @@
+//! The unique ID that ties documents to their fleet (invariant I14).
+
+use std::fmt;
+use std::str::FromStr;
+
+use crate::ParseValueError;
+
+crate::serde_as_text!(FleetId);
+
+/// A random ID that a fleet generates once.
+///
+/// It distinguishes the fleet's documents from those of any other fleet, regardless of fleet names and revision
+/// numbers. The high 16 bits hold the number of nodes at the time of generation, so a larger fleet has a greater ID.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
+pub struct FleetId(u128);
+
+/// The number of random bits in an ID.
+const RANDOM_BITS: u32 = u128::BITS - u16::BITS;
+
+impl FleetId {
+    /// The placeholder for a fleet that has not generated an ID.
+    pub const NONE: Self = Self(0);
+
+    /// Builds the ID of a fleet of `node_count` nodes from a random number.
+    pub fn generate(node_count: usize, random: u128) -> Self {
+        // A count of at least one ensures that the result is never `NONE`.
+        let node_count = u16::try_from(node_count).unwrap_or(u16::MAX).max(1);
+        Self(u128::from(node_count) << RANDOM_BITS | random >> u16::BITS)
+    }
+}
+
+impl fmt::Display for FleetId {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "{:032x}", self.0)
+    }
+}
+
+impl fmt::Debug for FleetId {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        fmt::Display::fmt(self, f)
+    }
+}
+
+impl FromStr for FleetId {
+    type Err = ParseValueError;
+
+    fn from_str(text: &str) -> Result<Self, ParseValueError> {
+        let is_hex = text.len() == 32 && text.bytes().all(|byte| byte.is_ascii_hexdigit());
+        let number = is_hex.then(|| u128::from_str_radix(text, 16).ok());
+        number.flatten().map(Self).ok_or_else(|| {
+            ParseValueError::new(
+                text,
+                "is not a fleet ID: expected 32 hexadecimal digits",
+            )
+        })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn fleet_id_round_trips_and_orders_by_fleet_size() {
+        for id in [
+            FleetId::NONE,
+            FleetId::generate(3, 7),
+            FleetId::generate(usize::MAX, u128::MAX),
+        ] {
+            assert_eq!(id.to_string().parse(), Ok(id));
+        }
+        assert!(FleetId::generate(0, 0) > FleetId::NONE);
+        assert!(FleetId::generate(3, 0) > FleetId::generate(1, u128::MAX));
+        assert_ne!(FleetId::generate(3, 1 << 127), FleetId::generate(3, 1 << 126));
+        for text in ["", "7", "+0000000000000000000000000000007", "shop"] {
+            assert!(text.parse::<FleetId>().is_err(), "{text}");
+        }
+    }
+}

@@ -1,0 +1,220 @@
+//! The assignment of floating IPs (VIPs and Elastic IPs) to nodes.
+//!
+//! [`plan`] spreads the addresses evenly, so that the counts of two nodes differ by at most one. Otherwise a node keeps
+//! its addresses while it is in service, so a fleet's only address never fails back automatically.
+
+mod fence;
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::fmt;
+
+use crate::name::NodeId;
+
+pub use fence::{Fence, HoldReason};
+
+/// A node's eligibility for floating IPs, ordered from best to worst.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub enum Eligibility {
+    InService,
+    /// HAProxy is not serving. The node gets an address only if no better node can hold it.
+    Failing,
+    /// The node is drained, and gets no addresses.
+    Drained,
+    /// The node is unreachable, and gets no addresses.
+    Unreachable,
+}
+
+/// A node that can hold floating IPs of type `A`.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct FailoverHost<A> {
+    pub eligibility: Eligibility,
+    /// The addresses that the node can hold, such as those in its subnets.
+    pub assignable: BTreeSet<A>,
+    /// The maximum number of addresses that the node can hold at a time.
+    pub capacity: usize,
+}
+
+/// The nodes that should hold one address, by priority.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct FailoverOrder {
+    /// The desired holder followed by its standbys, at most [`FailoverOrder::MAX_NODES`] in total. If no node is
+    /// eligible, the list is empty and the address does not move.
+    pub nodes: Vec<NodeId>,
+    /// Why the address moves; `None` if it stays on its current node.
+    pub cause: Option<MoveReason>,
+}
+
+impl FailoverOrder {
+    /// The number of distinct priorities.
+    pub const MAX_NODES: usize = 4;
+
+    fn unchanged() -> Self {
+        Self {
+            nodes: Vec::new(),
+            cause: None,
+        }
+    }
+}
+
+/// The reason why an address moves to another node.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub enum MoveReason {
+    Unassigned,
+    /// The previous holder is no longer in service.
+    Ineligible(NodeId, Eligibility),
+    /// The previous holder can no longer hold this address.
+    NotAssignable(NodeId),
+    /// The previous holder had at least two more addresses than the new one.
+    Rebalance(NodeId),
+}
+
+impl fmt::Display for MoveReason {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Self::Unassigned => f.write_str("previously unassigned"),
+            Self::Ineligible(node, Eligibility::Drained) => write!(f, "{node} is drained"),
+            Self::Ineligible(node, Eligibility::Unreachable) => write!(f, "{node} is unreachable"),
+            Self::Ineligible(node, _) => write!(f, "HAProxy on {node} is not serving"),
+            Self::NotAssignable(node) => write!(f, "{node} cannot hold the address"),
+            Self::Rebalance(node) => write!(f, "rebalanced from {node}"),
+        }
+    }
+}
+
+/// Computes the failover order of each address, given its current holder.
+///
+/// Each standby is the node that would be chosen if the nodes before it failed. An address therefore ends up on the
+/// same node whether it fails over to its standby or moves under a new plan.
+pub fn plan<A: Ord + Clone>(
+    hosts: &BTreeMap<NodeId, FailoverHost<A>>,
+    holders: &BTreeMap<A, NodeId>,
+) -> BTreeMap<A, FailoverOrder> {
+    let mut cache = AssignmentCache {
+        hosts,
+        by_failed_nodes: BTreeMap::new(),
+    };
+    let initial = cache.excluding(&BTreeSet::new(), holders);
+    let addresses: BTreeSet<_> = hosts.values().flat_map(|host| &host.assignable).collect();
+    let orders = addresses.into_iter().map(|address| {
+        let (mut nodes, mut failed, mut assignment) = (Vec::new(), BTreeSet::new(), initial.clone());
+        while let Some(next) = assignment.get(address).cloned() {
+            failed.insert(next.clone());
+            nodes.push(next);
+            if nodes.len() == FailoverOrder::MAX_NODES {
+                break;
+            }
+            assignment = cache.excluding(&failed, &assignment);
+        }
+        let order = nodes.first().map(|next| FailoverOrder {
+            cause: move_reason(hosts, address, holders.get(address), next),
+            nodes: nodes.clone(),
+        });
+        (address.clone(), order.unwrap_or_else(FailoverOrder::unchanged))
+    });
+    orders.collect()
+}
+
+fn move_reason<A: Ord>(
+    hosts: &BTreeMap<NodeId, FailoverHost<A>>,
+    address: &A,
+    holder: Option<&NodeId>,
+    next: &NodeId,
+) -> Option<MoveReason> {
+    let Some(holder) = holder else {
+        return Some(MoveReason::Unassigned);
+    };
+    if holder == next {
+        return None;
+    }
+    let node = holder.clone();
+    Some(match hosts.get(holder) {
+        None => MoveReason::Ineligible(node, Eligibility::Unreachable),
+        Some(host) if !host.assignable.contains(address) => MoveReason::NotAssignable(node),
+        Some(host) if host.eligibility != Eligibility::InService => MoveReason::Ineligible(node, host.eligibility),
+        Some(_) => MoveReason::Rebalance(node),
+    })
+}
+
+/// The holder of each address.
+type Holders<A> = BTreeMap<A, NodeId>;
+
+/// Assignments memoized by the set of failed nodes, because many addresses need the same one.
+struct AssignmentCache<'h, A> {
+    hosts: &'h BTreeMap<NodeId, FailoverHost<A>>,
+    by_failed_nodes: BTreeMap<BTreeSet<NodeId>, Holders<A>>,
+}
+
+impl<A: Ord + Clone> AssignmentCache<'_, A> {
+    /// Returns the assignment that follows from `holders` when the `failed` nodes are excluded.
+    fn excluding(&mut self, failed: &BTreeSet<NodeId>, holders: &Holders<A>) -> Holders<A> {
+        if let Some(cached) = self.by_failed_nodes.get(failed) {
+            return cached.clone();
+        }
+        let assignment = assign(self.hosts, failed, holders);
+        self.by_failed_nodes.insert(failed.clone(), assignment.clone());
+        assignment
+    }
+}
+
+/// Keeps each address on its holder where possible, assigns the others to the least loaded nodes, and then rebalances.
+fn assign<A: Ord + Clone>(
+    hosts: &BTreeMap<NodeId, FailoverHost<A>>,
+    failed: &BTreeSet<NodeId>,
+    holders: &Holders<A>,
+) -> Holders<A> {
+    let remaining = hosts.iter().filter(|(id, _)| !failed.contains(*id));
+    let best_hosts = |address: &A| {
+        let eligible = remaining.clone().filter(|(_, host)| {
+            host.eligibility <= Eligibility::Failing && host.assignable.contains(address) && host.capacity > 0
+        });
+        let best = eligible.clone().map(|(_, host)| host.eligibility).min();
+        let best = eligible.filter(|(_, host)| Some(host.eligibility) == best);
+        best.collect::<Vec<_>>()
+    };
+    let addresses: BTreeSet<_> = remaining.clone().flat_map(|(_, host)| &host.assignable).collect();
+    let mut assignment = Holders::new();
+    let mut counts: BTreeMap<&NodeId, usize> = BTreeMap::new();
+    for address in &addresses {
+        let holder = holders.get(*address);
+        let kept = best_hosts(address).into_iter().find(|(id, host)| {
+            Some(*id) == holder && counts.get(id).copied().unwrap_or_default() < host.capacity
+        });
+        if let Some((id, _)) = kept {
+            assignment.insert((*address).clone(), id.clone());
+            *counts.entry(id).or_default() += 1;
+        }
+    }
+    let least_loaded = |address: &A, counts: &BTreeMap<&NodeId, usize>| {
+        let loads = best_hosts(address).into_iter().map(|(id, host)| {
+            let count = counts.get(id).copied().unwrap_or_default();
+            (count, id, host.capacity)
+        });
+        let free = loads.filter(|(count, _, capacity)| count < capacity);
+        free.min().map(|(count, id, _)| (count, id))
+    };
+    for address in &addresses {
+        if assignment.contains_key(*address) {
+            continue;
+        }
+        if let Some((_, id)) = least_loaded(address, &counts) {
+            assignment.insert((*address).clone(), id.clone());
+            *counts.entry(id).or_default() += 1;
+        }
+    }
+    // Each move narrows the gap between two nodes, so the loop terminates.
+    while let Some((address, from, to)) = addresses.iter().find_map(|address| {
+        let from = assignment.get(*address)?;
+        let (from, from_count) = counts.get_key_value(from)?;
+        let (count, to) = least_loaded(address, &counts)?;
+        (*from_count >= count + 2).then_some((*address, *from, to))
+    }) {
+        assignment.insert(address.clone(), to.clone());
+        *counts.entry(from).or_default() -= 1;
+        *counts.entry(to).or_default() += 1;
+    }
+    assignment
+}
+
+#[cfg(test)]
+#[path = "floating_ip_tests.rs"]
+mod tests;

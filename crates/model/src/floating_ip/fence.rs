@@ -1,0 +1,219 @@
+//! The rules that decide when a leader may move an Elastic IP (invariant I21).
+//!
+//! Two leaders can exist during a partition, and each sees the other's moves only through EC2. A leader with a quorum
+//! therefore waits briefly before it moves an address that another client has just moved. A leader without a quorum
+//! that sees such a move stops moving all addresses until it regains a quorum.
+
+use std::collections::BTreeMap;
+use std::time::{Duration, Instant};
+
+/// How long an address stays where another client put it. By then, two leaders that both assume a quorum have detected
+/// the conflict.
+const FOREIGN_MOVE_HOLD: Duration = Duration::from_secs(10);
+
+/// How long EC2 may report the association from before a move (Amazon EC2 Developer Guide, "Eventual consistency").
+const MAX_STALENESS: Duration = Duration::from_secs(10);
+
+/// The associations that a leader has observed during its term. `A` identifies one association of an address.
+#[derive(Debug)]
+pub struct Fence<A> {
+    addresses: BTreeMap<String, Observation<A>>,
+    /// Whether another client moved an address while this leader had no quorum.
+    has_rival: bool,
+    /// When this leader lost its quorum, or started its term without one.
+    quorum_lost_at: Option<Instant>,
+}
+
+#[derive(Debug)]
+struct Observation<A> {
+    association: Option<A>,
+    since: Instant,
+    mover: Mover<A>,
+}
+
+/// The client that made the last change to an address.
+#[derive(Debug)]
+enum Mover<A> {
+    /// The address has not moved during this term, or EC2 released it from a terminated instance.
+    Unknown,
+    ThisLeader {
+        previous: Option<A>,
+    },
+    OtherClient,
+}
+
+/// The reason why an address must not move yet.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
+pub enum HoldReason {
+    /// Another client moved the address a few seconds ago.
+    #[error("another client has just moved it")]
+    RecentlyMoved,
+    /// Another leader may be renewing a DNS ownership record.
+    #[error("the leader has no quorum, and does not hold the DNS ownership records")]
+    DnsNotHeld,
+    /// Another leader is moving addresses.
+    #[error("the leader has no quorum, and another leader is moving addresses")]
+    Rival,
+    /// The given lease TTL has not yet elapsed since the loss of the quorum or the last move.
+    #[error("the leader has no quorum, and waits {} s in case another leader exists", .0.as_secs())]
+    LeaseRunning(Duration),
+}
+
+impl<A> Default for Fence<A> {
+    fn default() -> Self {
+        Self {
+            addresses: BTreeMap::new(),
+            has_rival: false,
+            quorum_lost_at: None,
+        }
+    }
+}
+
+impl<A: Clone + Eq> Fence<A> {
+    /// Records whether the leader has a quorum at `now`.
+    pub fn set_quorum(&mut self, has_quorum: bool, now: Instant) {
+        self.quorum_lost_at = (!has_quorum).then(|| self.quorum_lost_at.unwrap_or(now));
+    }
+
+    /// Records the association that EC2 reports for the address `id`, and corrects it if it predates this leader's own move.
+    pub fn observe(&mut self, id: &str, reported: &mut Option<A>, has_quorum: bool, now: Instant) {
+        self.has_rival &= !has_quorum;
+        let mover = match self.addresses.get(id) {
+            None => Mover::Unknown,
+            Some(observation) if observation.association == *reported => return,
+            Some(observation) if observation.is_stale(reported.as_ref(), now) => {
+                reported.clone_from(&observation.association);
+                return;
+            }
+            Some(_) if reported.is_none() => Mover::Unknown,
+            Some(_) => {
+                self.has_rival |= !has_quorum;
+                Mover::OtherClient
+            }
+        };
+        self.record(id, reported.clone(), mover, now);
+    }
+
+    /// Records that this leader moved the address `id` at `now`.
+    pub fn record_move(&mut self, id: &str, previous: Option<A>, association: A, now: Instant) {
+        self.record(id, Some(association), Mover::ThisLeader { previous }, now);
+    }
+
+    fn record(&mut self, id: &str, association: Option<A>, mover: Mover<A>, since: Instant) {
+        let observation = Observation {
+            association,
+            since,
+            mover,
+        };
+        self.addresses.insert(id.to_owned(), observation);
+    }
+
+    /// Returns why the address `id` must not move at `now`, or `None` if it may move.
+    ///
+    /// `holds_dns` is whether this leader holds every DNS ownership record, which shows that no other leader renews one.
+    pub fn hold_reason(
+        &self,
+        id: &str,
+        holds_dns: bool,
+        lease_ttl: Duration,
+        now: Instant,
+    ) -> Option<HoldReason> {
+        let observation = self.addresses.get(id)?;
+        let unchanged = now.saturating_duration_since(observation.since);
+        let Some(quorum_lost_at) = self.quorum_lost_at else {
+            let is_foreign = matches!(observation.mover, Mover::OtherClient);
+            return (is_foreign && unchanged < FOREIGN_MOVE_HOLD).then_some(HoldReason::RecentlyMoved);
+        };
+        if !holds_dns {
+            return Some(HoldReason::DnsNotHeld);
+        }
+        if self.has_rival {
+            return Some(HoldReason::Rival);
+        }
+        let without_quorum = now.saturating_duration_since(quorum_lost_at);
+        (unchanged.min(without_quorum) < lease_ttl).then_some(HoldReason::LeaseRunning(lease_ttl))
+    }
+}
+
+impl<A: Eq> Observation<A> {
+    /// Returns whether `reported` may be the state before, or in the middle of, this leader's recent move.
+    fn is_stale(&self, reported: Option<&A>, now: Instant) -> bool {
+        let Mover::ThisLeader { previous } = &self.mover else {
+            return false;
+        };
+        now.saturating_duration_since(self.since) < MAX_STALENESS
+            && (reported.is_none() || reported == previous.as_ref())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const TTL: Duration = Duration::from_secs(60);
+    const EPSILON: Duration = Duration::from_millis(1);
+
+    fn hold(fence: &Fence<u8>, now: Instant) -> Option<HoldReason> {
+        fence.hold_reason("a", true, TTL, now)
+    }
+
+    #[test]
+    fn leader_with_quorum_waits_only_after_a_foreign_move() {
+        let (mut fence, start) = (Fence::default(), Instant::now());
+        fence.observe("a", &mut Some(1), true, start);
+        assert_eq!(hold(&fence, start), None);
+        fence.observe("a", &mut None, true, start);
+        assert_eq!(hold(&fence, start), None, "the instance was terminated");
+        fence.observe("a", &mut Some(2), true, start);
+        let almost = start + (FOREIGN_MOVE_HOLD - EPSILON);
+        assert_eq!(hold(&fence, almost), Some(HoldReason::RecentlyMoved));
+        assert_eq!(hold(&fence, start + FOREIGN_MOVE_HOLD), None);
+    }
+
+    #[test]
+    fn leader_without_quorum_yields_to_a_rival() {
+        let (mut fence, start) = (Fence::default(), Instant::now());
+        fence.set_quorum(false, start);
+        fence.observe("a", &mut Some(1), false, start);
+        assert!(hold(&fence, start + (TTL - EPSILON)).is_some());
+        assert_eq!(hold(&fence, start + TTL), None);
+        fence.observe("a", &mut Some(2), false, start + TTL);
+        assert_eq!(hold(&fence, start + TTL * 9), Some(HoldReason::Rival));
+        fence.observe("a", &mut Some(2), true, start + TTL * 9);
+        fence.set_quorum(true, start + TTL * 9);
+        assert_eq!(hold(&fence, start + TTL * 9), None);
+    }
+
+    #[test]
+    fn wait_counts_from_the_loss_of_the_quorum() {
+        let (mut fence, start) = (Fence::default(), Instant::now());
+        fence.observe("a", &mut Some(1), true, start);
+        let lost = start + TTL * 9;
+        fence.set_quorum(false, lost);
+        fence.set_quorum(false, lost + TTL / 2);
+        let almost = lost + (TTL - EPSILON);
+        assert_eq!(hold(&fence, almost), Some(HoldReason::LeaseRunning(TTL)));
+        assert_eq!(hold(&fence, lost + TTL), None);
+        let later = lost + TTL * 9;
+        assert_eq!(fence.hold_reason("a", false, TTL, later), Some(HoldReason::DnsNotHeld));
+    }
+
+    #[test]
+    fn stale_report_after_own_move_is_corrected() {
+        let (mut fence, start) = (Fence::default(), Instant::now());
+        fence.observe("a", &mut Some(1), true, start);
+        fence.record_move("a", Some(1), 2, start);
+        for mut stale in [Some(1), None] {
+            fence.observe("a", &mut stale, true, start + (MAX_STALENESS - EPSILON));
+            assert_eq!(stale, Some(2));
+        }
+        let mut newer = Some(3);
+        fence.observe("a", &mut newer, true, start);
+        assert_eq!(newer, Some(3));
+        assert_eq!(hold(&fence, start), Some(HoldReason::RecentlyMoved));
+        fence.record_move("a", Some(3), 4, start);
+        let mut released = None;
+        fence.observe("a", &mut released, true, start + MAX_STALENESS);
+        assert_eq!(released, None);
+    }
+}

@@ -1,0 +1,141 @@
+use proptest::prelude::*;
+
+use super::*;
+
+type Hosts = BTreeMap<NodeId, FailoverHost<u8>>;
+
+fn id(number: usize) -> NodeId {
+    NodeId::new(format!("lb{number}")).unwrap()
+}
+
+/// Returns one node per entry of `eligibility`. Each can hold all of the addresses.
+fn hosts(eligibility: &[Eligibility], addresses: u8) -> Hosts {
+    let hosts = eligibility.iter().enumerate().map(|(index, eligibility)| {
+        let host = FailoverHost {
+            eligibility: *eligibility,
+            assignable: (0..addresses).collect(),
+            capacity: usize::MAX,
+        };
+        (id(index + 1), host)
+    });
+    hosts.collect()
+}
+
+/// Returns the desired holder of each address.
+fn holders_of(plan: &BTreeMap<u8, FailoverOrder>) -> BTreeMap<u8, NodeId> {
+    let holders = plan.iter();
+    let holders = holders.filter_map(|(address, order)| Some((*address, order.nodes.first()?.clone())));
+    holders.collect()
+}
+
+/// Returns the node numbers in the failover order of `address`, and the reason for its move.
+fn describe(plan: &BTreeMap<u8, FailoverOrder>, address: u8) -> (String, String) {
+    let order = &plan[&address];
+    let nodes: String = order.nodes.iter().map(|id| &id.as_str()[2..]).collect();
+    let cause = order.cause.as_ref().map(ToString::to_string);
+    (nodes, cause.unwrap_or_default())
+}
+
+use Eligibility::{Drained, Failing, InService, Unreachable};
+
+#[test]
+fn address_stays_until_holder_is_ineligible() {
+    let held_by = |number| BTreeMap::from([(0, id(number))]);
+    for (eligibility, holders, nodes, reason) in [
+        ([InService; 3], BTreeMap::new(), "123", "previously unassigned"),
+        ([InService; 3], held_by(3), "312", ""),
+        ([InService, InService, Drained], held_by(3), "12", "lb3 is drained"),
+        ([InService, InService, Unreachable], held_by(3), "12", "lb3 is unreachable"),
+        (
+            [Failing, InService, InService],
+            held_by(1),
+            "231",
+            "HAProxy on lb1 is not serving",
+        ),
+        ([InService; 3], held_by(9), "123", "lb9 is unreachable"),
+        // A failing node keeps the address if no other node is better.
+        ([Failing, Failing, Drained], held_by(2), "21", ""),
+        ([Drained; 3], held_by(2), "", ""),
+    ] {
+        let plan = plan(&hosts(&eligibility, 1), &holders);
+        let expected = (nodes.to_owned(), reason.to_owned());
+        assert_eq!(describe(&plan, 0), expected, "{eligibility:?} {holders:?}");
+    }
+}
+
+#[test]
+fn addresses_are_balanced_across_nodes() {
+    let six = plan(&hosts(&[InService; 3], 6), &BTreeMap::new());
+    let orders: Vec<_> = (0..6).map(|address| describe(&six, address).0).collect();
+    assert_eq!(orders, ["123", "213", "312", "132", "231", "321"]);
+    // A recovered node gets addresses again, but an imbalance of one moves nothing.
+    let without_third = holders_of(&plan(&hosts(&[InService, InService, Unreachable], 6), &holders_of(&six)));
+    let recovered = plan(&hosts(&[InService; 3], 6), &without_third);
+    let moved = recovered.values().filter(|order| order.cause.is_some()).count();
+    assert_eq!(moved, 2);
+    let balanced = BTreeMap::from([(0, id(1)), (1, id(2))]);
+    let joined = plan(&hosts(&[InService; 3], 2), &balanced);
+    assert_eq!(holders_of(&joined), balanced);
+    let unbalanced = BTreeMap::from([(0, id(1)), (1, id(1))]);
+    let joined = plan(&hosts(&[InService; 2], 2), &unbalanced);
+    assert_eq!(
+        describe(&joined, 0),
+        ("21".into(), "rebalanced from lb1".into())
+    );
+}
+
+#[test]
+fn capacity_and_assignable_addresses_are_respected() {
+    let mut all = hosts(&[InService; 2], 3);
+    all.get_mut(&id(1)).unwrap().capacity = 1;
+    all.get_mut(&id(2)).unwrap().assignable = BTreeSet::from([1]);
+    let plan = plan(&all, &BTreeMap::from([(1, id(1)), (2, id(2))]));
+    assert_eq!(
+        describe(&plan, 0).0,
+        "",
+        "lb1 is at capacity"
+    );
+    assert_eq!(describe(&plan, 1), ("12".into(), String::new()));
+    assert_eq!(describe(&plan, 2).0, "");
+}
+
+fn fitness() -> impl Strategy<Value = Eligibility> {
+    prop_oneof![4 => Just(InService), 1 => Just(Failing), 1 => Just(Drained), 1 => Just(Unreachable)]
+}
+
+proptest! {
+    #![proptest_config(ProptestConfig { failure_persistence: None, ..ProptestConfig::default() })]
+
+    #[test]
+    fn plan_is_stable_and_predicts_failover(
+        fitness in prop::collection::vec(fitness(), 1..6),
+        held in prop::collection::btree_map(0u8..8, 1usize..7, 0..8),
+        dies in 1usize..6,
+    ) {
+        let mut all = hosts(&fitness, 8);
+        let held = held.into_iter().map(|(address, number)| (address, id(number)));
+        let before = plan(&all, &held.collect());
+        let followed = holders_of(&before);
+        let again = plan(&all, &followed);
+        prop_assert_eq!(holders_of(&again), followed.clone());
+        prop_assert!(again.values().all(|order| order.cause.is_none()));
+        let counts = |plan: &BTreeMap<u8, NodeId>| {
+            let best = fitness.iter().min();
+            let fit = (1..=fitness.len()).filter(|number| fitness.get(number - 1) == best);
+            let counts = fit.map(|number| plan.values().filter(|node| **node == id(number)).count());
+            counts.collect::<Vec<_>>()
+        };
+        let counted = counts(&followed);
+        prop_assert!(counted.iter().max().unwrap() - counted.iter().min().unwrap() <= 1);
+        // The first standby gets the address, whether or not the plan is recomputed.
+        if let Some(dead) = all.get_mut(&id(dies)) {
+            dead.eligibility = Unreachable;
+            let then = holders_of(&plan(&all, &followed));
+            for (address, order) in before {
+                if order.nodes.first() == Some(&id(dies)) {
+                    prop_assert_eq!(order.nodes.get(1), then.get(&address));
+                }
+            }
+        }
+    }
+}

@@ -1,0 +1,331 @@
+//! Incremental parsing of a spec that differs little from one that is already loaded.
+//!
+//! There are two fast paths. If only some servers of one backend changed, only their lines are parsed. Otherwise,
+//! backends whose text is unchanged are reused, and the rest is parsed.
+//!
+//! Both require block-style lists. For the first, the changed lines must be whole servers in both texts, and the old
+//! lines must parse to the servers of the previous spec. In any other case, the whole text is parsed.
+
+use std::collections::HashMap;
+use std::ops::Range;
+use std::sync::{Arc, OnceLock};
+
+use super::load::{LoadedSpec, MAX_SPEC_BYTES, MAX_SPEC_VALUES, count_values, load, parse_yaml};
+use super::{Backend, Diagnostics, Server, Spec, validate};
+
+/// Like [`load`], but faster if `text` differs from `previous` in only a few servers or backends.
+///
+/// # Errors
+/// Returns the same diagnostics as [`load`].
+pub fn load_incremental(text: &str, previous: &LoadedSpec) -> Result<LoadedSpec, Diagnostics> {
+    match with_changed_servers(text, previous).or_else(|| with_reused_backends(text, previous)) {
+        Some((spec, values)) => Ok(LoadedSpec {
+            spec,
+            text: text.into(),
+            value_count: values,
+            positions: OnceLock::new(),
+        }),
+        None => load(text),
+    }
+}
+
+/// Returns the lines that define `servers` of the backend at index `backend`, excluding comments above them. Requires
+/// block-style lists.
+pub fn server_line_range(text: &str, backend: usize, servers: Range<usize>) -> Option<Range<usize>> {
+    let lines: Vec<_> = text.lines().collect();
+    let backend = find_items(&lines, "backends", backend..backend + 1)?;
+    let first = lines.get(backend.start)?;
+    let indent = first.len() - first.trim_start_matches([' ', '-']).len();
+    let mut backend_lines = backend.clone();
+    let key_line = backend_lines.find(|line_index| {
+        let line = lines.get(*line_index).copied().unwrap_or_default();
+        line.trim() == "servers:" && indent_of(line) == indent
+    })?;
+    let first = find_item(&lines, key_line + 1..backend.end, servers.start)?;
+    let last = find_item(
+        &lines,
+        first.start..backend.end,
+        servers.len().checked_sub(1)?,
+    )?;
+    Some(first.start..last.end)
+}
+
+/// Returns the lines that define `items` of the top-level `list`, excluding comments above them. Requires a block-style
+/// list.
+pub fn item_line_range(text: &str, list: &str, items: Range<usize>) -> Option<Range<usize>> {
+    find_items(&text.lines().collect::<Vec<_>>(), list, items)
+}
+
+fn find_items(lines: &[&str], list: &str, items: Range<usize>) -> Option<Range<usize>> {
+    let is_key = |line: &&str| line.trim_end().strip_suffix(':') == Some(list);
+    let key_line = lines.iter().position(is_key)?;
+    let first = find_item(lines, key_line + 1..lines.len(), items.start)?;
+    let last = find_item(lines, first.start..lines.len(), items.len().checked_sub(1)?)?;
+    Some(first.start..last.end)
+}
+
+/// Returns the lines of item `index` of the list that starts at the beginning of `range`.
+fn find_item(lines: &[&str], range: Range<usize>, index: usize) -> Option<Range<usize>> {
+    let content = range.filter_map(|line_index| Some((line_index, *lines.get(line_index)?)));
+    let mut content = content.filter(|(_, line)| !is_blank(line)).peekable();
+    let indent = indent_of(content.peek()?.1);
+    let (mut items_started, mut item_lines) = (0, None::<Range<usize>>);
+    for (line_index, line) in content {
+        let line_indent = indent_of(line);
+        items_started += usize::from(line_indent == indent);
+        if line_indent < indent || (line_indent == indent && !is_item(line)) || items_started > index + 1 {
+            break;
+        }
+        if items_started == index + 1 {
+            item_lines = Some(item_lines.map_or(line_index, |item_lines| item_lines.start)..line_index + 1);
+        }
+    }
+    item_lines
+}
+
+/// Parses only the changed servers. Returns the spec and an upper bound on its value count, or `None` if this fast path
+/// does not apply.
+fn with_changed_servers(text: &str, previous: &LoadedSpec) -> Option<(Spec, usize)> {
+    if text.len() > MAX_SPEC_BYTES || text.contains('\r') {
+        return None;
+    }
+    let old: Vec<_> = previous.text.lines().collect();
+    let new: Vec<_> = text.lines().collect();
+    let is_equal = |(a, b): &(&&str, &&str)| a == b;
+    let prefix_len = old.iter().zip(&new).take_while(is_equal).count();
+    let max_suffix_len = old.len().min(new.len()) - prefix_len;
+    let backwards = old.iter().rev().zip(new.iter().rev()).take(max_suffix_len);
+    let suffix_len = backwards.take_while(is_equal).count();
+
+    let first = old.get(prefix_len..old.len() - suffix_len)?.first();
+    let first = first.or_else(|| new.get(prefix_len))?;
+    let (mut start, mut indent) = (prefix_len, indent_of(first));
+    if !is_item(first) {
+        start = (0..prefix_len).rev().find(|line_index| {
+            let line = old.get(*line_index).copied().unwrap_or_default();
+            is_item(line) && indent_of(line) < indent
+        })?;
+        indent = indent_of(old.get(start)?);
+    }
+    if start == old.len() - suffix_len {
+        // For a pure insertion, include the preceding server to determine the position.
+        let is_item_start = |line_index: &usize| {
+            old.get(*line_index)
+                .is_some_and(|line| is_item(line) && indent_of(line) == indent)
+        };
+        start = (0..start).rev().find(is_item_start)?;
+    }
+    // Unchanged lines that continue the last changed server must be parsed with it.
+    let suffix = old.get(old.len() - suffix_len..)?;
+    let is_continuation = |line: &&str| !is_blank(line) && indent_of(line) > indent;
+    let next = suffix
+        .iter()
+        .position(|line| !is_blank(line) && !is_continuation(line));
+    let tail = suffix.get(..next.unwrap_or(suffix.len()))?;
+    let extra_lines = tail.iter().rposition(is_continuation).map_or(0, |last| last + 1);
+
+    let list = ServerList::containing(&old, start, indent)?;
+    let (old_servers, _) = parse_servers(old.get(start..old.len() - suffix_len + extra_lines)?, indent)?;
+    let (new_servers, values) = parse_servers(new.get(start..new.len() - suffix_len + extra_lines)?, indent)?;
+    let old_range = list.server_index..list.server_index + old_servers.len();
+    let new_range = list.server_index..list.server_index + new_servers.len();
+    let mut spec = previous.spec.clone();
+    let backend_servers = &mut spec.backends.get_mut(list.backend)?.servers;
+    if backend_servers.len() != list.length || backend_servers.get(old_range.clone())? != old_servers {
+        return None;
+    }
+    backend_servers.splice(old_range, new_servers);
+    // An empty block list parses as null, which is an error. Errors need line numbers, which only a full parse
+    // provides.
+    if backend_servers.is_empty() || !validate::servers_are_valid(backend_servers, new_range) {
+        return None;
+    }
+    let values = previous.value_count + values;
+    (values <= MAX_SPEC_VALUES).then_some((spec, values))
+}
+
+/// Parses `lines` as a block list of servers at `indent`, and returns the servers with their value count.
+fn parse_servers(lines: &[&str], indent: usize) -> Option<(Vec<Arc<Server>>, usize)> {
+    match lines.iter().find(|line| !is_blank(line)) {
+        None => return Some((Vec::new(), 0)),
+        Some(first) if indent_of(first) != indent => return None,
+        Some(_) => {}
+    }
+    // Anchors and aliases connect these lines to the rest of the text.
+    if lines.iter().any(|line| line.contains(['&', '*'])) {
+        return None;
+    }
+    let value = parse_yaml(&lines.join("\n"), MAX_SPEC_VALUES).ok()?;
+    let values = count_values(&value);
+    Some((serde_json::from_value(value).ok()?, values))
+}
+
+/// Reuses the backends whose text is unchanged. Returns the spec and an upper bound on its value count, or `None` if
+/// this fast path does not apply.
+///
+/// Each run of unchanged backends is replaced by one placeholder before parsing. Finding every placeholder in the
+/// result proves that the replaced lines are still backends, and not part of another value.
+fn with_reused_backends(text: &str, previous: &LoadedSpec) -> Option<(Spec, usize)> {
+    const PLACEHOLDER: &str = "(left out)";
+    // Without anchors, a backend's meaning does not depend on other lines.
+    let is_plain = |text: &str| !text.contains(['&', '\r', '\t']) && !text.contains(PLACEHOLDER);
+    if text.len() > MAX_SPEC_BYTES || !is_plain(text) || !is_plain(&previous.text) {
+        return None;
+    }
+    let (old, new) = (BackendTexts::split(&previous.text)?, BackendTexts::split(text)?);
+    if old.items.len() != previous.spec.backends.len() {
+        return None;
+    }
+    let previous_backends: HashMap<_, _> = old.items.into_iter().zip(&previous.spec.backends).collect();
+    let mut reduced = new.before.to_owned();
+    // For each backend in the reduced text, the backends that it replaces; empty if it is not a placeholder.
+    let mut runs: Vec<Vec<&Backend>> = Vec::new();
+    for item in new.items {
+        match (previous_backends.get(item), runs.last_mut()) {
+            (Some(backend), Some(run)) if !run.is_empty() => run.push(backend),
+            (Some(backend), _) => {
+                let indent = item.get(..indent_of(item))?;
+                reduced.extend([indent, "- {name: ", PLACEHOLDER, "}\n"]);
+                runs.push(vec![backend]);
+            }
+            (None, _) => {
+                reduced.push_str(item);
+                runs.push(Vec::new());
+            }
+        }
+    }
+    reduced.push_str(new.after);
+    let value = parse_yaml(&reduced, MAX_SPEC_VALUES).ok()?;
+    // A text cannot contain more than two values per byte.
+    let values = (previous.value_count + count_values(&value)).min(2 * text.len());
+    let mut spec: Spec = serde_json::from_value(value).ok()?;
+    let parsed = std::mem::take(&mut spec.backends);
+    if parsed.len() != runs.len() || values > MAX_SPEC_VALUES {
+        return None;
+    }
+    for (backend, run) in parsed.into_iter().zip(runs) {
+        match (backend.name == PLACEHOLDER, run.is_empty()) {
+            (true, false) => spec.backends.extend(run.into_iter().cloned()),
+            (false, true) => spec.backends.push(backend),
+            _ => return None,
+        }
+    }
+    validate::validate(&spec)
+        .is_empty()
+        .then_some((spec, values))
+}
+
+/// A spec text, split around the items of its block-style `backends` list.
+struct BackendTexts<'t> {
+    before: &'t str,
+    /// The text of each backend, including trailing blank lines and comments.
+    items: Vec<&'t str>,
+    after: &'t str,
+}
+
+impl<'t> BackendTexts<'t> {
+    fn split(text: &'t str) -> Option<Self> {
+        let lines = text.split_inclusive('\n').scan(0, |end, line| {
+            let start = std::mem::replace(end, *end + line.len());
+            Some((start, line))
+        });
+        let mut lines = lines.filter(|(_, line)| !is_blank(line));
+        lines.find(|(_, line)| line.trim_end() == "backends:")?;
+        let (first, line) = lines.next().filter(|(_, line)| is_item(line))?;
+        let indent = indent_of(line);
+        let (mut items, mut start, mut end) = (Vec::new(), first, text.len());
+        for (offset, line) in lines.filter(|(_, line)| indent_of(line) <= indent) {
+            if indent_of(line) < indent || !is_item(line) {
+                end = offset;
+                break;
+            }
+            items.push(text.get(start..offset)?);
+            start = offset;
+        }
+        items.push(text.get(start..end)?);
+        Some(Self {
+            before: text.get(..first)?,
+            items,
+            after: text.get(end..)?,
+        })
+    }
+}
+
+/// The location of a server list within a spec.
+struct ServerList {
+    /// The index of the backend.
+    backend: usize,
+    /// The index of the server that was looked up.
+    server_index: usize,
+    length: usize,
+}
+
+impl ServerList {
+    /// Locates the list that contains the server which starts at `line_index` with `indent`.
+    fn containing(lines: &[&str], line_index: usize, indent: usize) -> Option<Self> {
+        let (before, key_line) = items_before(lines, 0..line_index, indent)?;
+        let key = lines.get(key_line)?;
+        if key.trim() != "servers:" {
+            return None;
+        }
+        let backend_line = (0..key_line).rev().find(|line_index| {
+            let line = lines.get(*line_index).copied().unwrap_or_default();
+            is_item(line) && indent_of(line) < indent_of(key)
+        })?;
+        let (backend, key_line) = items_before(lines, 0..backend_line, indent_of(lines.get(backend_line)?))?;
+        if lines.get(key_line)?.trim_end() != "backends:" {
+            return None;
+        }
+        let after = lines.get(line_index..)?.iter().filter(|line| !is_blank(line));
+        let after = after.take_while(|line| {
+            indent_of(line) > indent || (indent_of(line) == indent && is_item(line))
+        });
+        let after = after.filter(|line| indent_of(line) == indent).count();
+        Some(Self {
+            backend,
+            server_index: before,
+            length: before + after,
+        })
+    }
+}
+
+/// Counts the items with `indent` at the end of `range`. Also returns the index of the line above them.
+fn items_before(lines: &[&str], range: Range<usize>, indent: usize) -> Option<(usize, usize)> {
+    let mut items = 0;
+    for line_index in range.rev() {
+        let line = lines.get(line_index)?;
+        match indent_of(line) {
+            _ if is_blank(line) => {}
+            deeper if deeper > indent => {}
+            same if same == indent && is_item(line) => items += 1,
+            _ => return Some((items, line_index)),
+        }
+    }
+    None
+}
+
+// These helpers run for every line of a long text, so they work on bytes.
+
+fn is_item(line: &str) -> bool {
+    matches!(
+        line.as_bytes().get(indent_of(line)..),
+        Some([b'-', b' ', ..])
+    )
+}
+
+/// Returns whether `line` is empty or a comment.
+fn is_blank(line: &str) -> bool {
+    matches!(line.as_bytes().trim_ascii_start(), [] | [b'#', ..])
+}
+
+fn indent_of(line: &str) -> usize {
+    let mut rest = line.as_bytes();
+    while let [b' ', tail @ ..] = rest {
+        rest = tail;
+    }
+    line.len() - rest.len()
+}
+
+#[cfg(test)]
+#[path = "incremental_tests.rs"]
+mod tests;

@@ -1,0 +1,180 @@
+use proptest::prelude::*;
+
+use super::*;
+
+const TEXT: &str = "version: 1
+frontends:
+- name: web
+  binds: [{port: 80}]
+  default_backend: app
+backends:
+# the shop
+- name: app
+  raw:
+  - |
+    # - { name: x }
+    http-request set-header x y
+  servers:
+  - {name: a, address: 10.0.0.1, port: 80}
+  # the spare one
+  - {name: b, address: 10.0.0.2, port: 80, backup: true}
+- name: blocks
+  servers:
+    - name: a
+      address: 10.0.0.1
+
+      port: 80
+    - name: b
+      address: 10.0.0.2
+      port: 80
+      weight: 7
+  balance: leastconn
+- name: last
+  servers:
+  - {name: a, address: 10.0.0.1, port: 80}
+";
+
+/// Asserts that incremental and full parsing agree on `text`. Returns whether the fast path for servers applied.
+fn assert_matches_full_load(text: &str) -> bool {
+    let previous = load(TEXT).unwrap();
+    let (incremental, full) = (load_incremental(text, &previous), load(text));
+    match (&incremental, &full) {
+        (Ok(incremental), Ok(full)) => assert_eq!(incremental.spec, full.spec, "{text}"),
+        (Err(incremental), Err(full)) => assert_eq!(incremental, full, "{text}"),
+        _ => panic!("incremental {incremental:?} differs from full {full:?} for\n{text}"),
+    }
+    with_changed_servers(text, &previous).is_some()
+}
+
+#[test]
+fn changed_servers_use_fast_path() {
+    let flow = "  - {name: c, address: 10.0.0.3, port: 80}\n";
+    let block = "    - name: c\n      address: 10.0.0.3\n      port: 80\n";
+    for (from, to) in [
+        ("backup: true}\n", format!("backup: true}}\n{flow}")),
+        ("  # the spare one\n", format!("{flow}  # the spare one\n")),
+        ("backup: true", "backup: false, weight: 3".to_owned()),
+        (
+            "  - {name: b, address: 10.0.0.2, port: 80, backup: true}\n",
+            String::new(),
+        ),
+        ("    - name: b\n", format!("{block}    - name: b\n")),
+        ("      weight: 7\n", format!("      weight: 7\n{block}")),
+        ("      weight: 7\n", "      weight: 9\n".to_owned()),
+        (
+            "\n      port: 80\n    - name: b",
+            "\n      port: 81\n    - name: b".to_owned(),
+        ),
+    ] {
+        let text = TEXT.replacen(from, &to, 1);
+        assert_ne!(text, TEXT);
+        assert!(assert_matches_full_load(&text), "{text}");
+    }
+    assert!(assert_matches_full_load(&format!("{TEXT}{flow}")));
+}
+
+#[test]
+fn other_changes_match_full_load() {
+    for (from, to) in [
+        ("leastconn", "roundrobin"),
+        ("- name: blocks", "- name: b2"),
+        ("    # - { name: x }", "    # - { name: y }"),
+        (
+            "  - {name: a, address: 10.0.0.1, port: 80}\n  #",
+            "  - &a {name: a, address: 10.0.0.1, port: 80}\n  #",
+        ),
+        ("weight: 7", "weight: 700"),
+        ("weight: 7", "wieght: 7"),
+        ("name: b,", "name: a,"),
+        (
+            "  - {name: b, ",
+            "  - {name: b, address: 10.0.0.9, port: 80}\n- name: more\n  servers:\n  - {name: b, ",
+        ),
+    ] {
+        let text = TEXT.replacen(from, to, 1);
+        assert_ne!(text, TEXT);
+        assert_matches_full_load(&text);
+    }
+}
+
+#[test]
+fn unchanged_backends_are_reused() {
+    let previous = load(TEXT).unwrap();
+    let last = |spec: &Spec| Arc::clone(&spec.backends.last().unwrap().servers[0]);
+    for (from, to, is_valid) in [
+        ("- name: blocks", "- {name: more}\n- name: blocks", true),
+        ("leastconn", "roundrobin", true),
+        ("port: 80}]", "port: 81}]", true),
+        ("- name: blocks", "- name: last", false),
+        ("default_backend: app", "default_backend: gone", false),
+        // The unclosed quote turns the following backend into part of a string.
+        ("  balance: leastconn", "  balance: 'leastconn", false),
+    ] {
+        let text = TEXT.replacen(from, to, 1);
+        assert_matches_full_load(&text);
+        let result = with_reused_backends(&text, &previous);
+        let is_reused =
+            result.is_some_and(|(spec, _)| Arc::ptr_eq(&last(&spec), &last(&previous.spec)));
+        assert_eq!(is_reused, is_valid, "{text}");
+    }
+}
+
+#[test]
+fn server_line_ranges_are_found() {
+    let lines = |backend, servers| {
+        let lines = server_line_range(TEXT, backend, servers)?;
+        let lines: Vec<_> = TEXT.lines().take(lines.end).skip(lines.start).collect();
+        Some(lines.join("\n"))
+    };
+    let b = "  - {name: b, address: 10.0.0.2, port: 80, backup: true}";
+    assert_eq!(lines(0, 1..2).as_deref(), Some(b));
+    let a = "  - {name: a, address: 10.0.0.1, port: 80}";
+    let both = format!("{a}\n  # the spare one\n{b}");
+    assert_eq!(lines(0, 0..2), Some(both));
+    let a_block = "    - name: a\n      address: 10.0.0.1\n\n      port: 80";
+    assert_eq!(lines(1, 0..1).as_deref(), Some(a_block));
+    assert_eq!(lines(2, 0..1).as_deref(), Some(a));
+    assert_eq!(lines(2, 1..2), None);
+    assert_eq!(lines(3, 0..1), None);
+}
+
+#[test]
+fn diagnostics_are_located_after_incremental_load() {
+    let text = TEXT.replacen(
+        "  # the spare one\n",
+        "  - {name: c, address: 10.0.0.3, port: 80}\n",
+        1,
+    );
+    let incremental = load_incremental(&text, &load(TEXT).unwrap()).unwrap();
+    let diagnostic = incremental.locate(crate::spec::Diagnostic::new(
+        "backends[1].servers[1].weight",
+        "x",
+    ));
+    assert_eq!(
+        diagnostic.line,
+        load(&text).unwrap().locate(diagnostic.clone()).line
+    );
+    assert!(diagnostic.line.is_some());
+}
+
+proptest! {
+    #![proptest_config(ProptestConfig::with_cases(2_000))]
+
+    /// Deletes, copies, indents or edits a random range of lines.
+    #[test]
+    fn incremental_load_matches_full_load(at in 0..32_usize, length in 0..5_usize, to in 0..32_usize, kind in 0..4_u8, by in 0..5_usize) {
+        let mut lines: Vec<_> = TEXT.lines().map(str::to_owned).collect();
+        let end = (at + length).min(lines.len());
+        let part: Vec<_> = lines.get(at.min(end)..end).unwrap_or_default().to_vec();
+        match kind {
+            0 => drop(lines.drain(at.min(end)..end)),
+            1 => {
+                let to = to.min(lines.len());
+                lines.splice(to..to, part.iter().map(|line| line.replace("name: a", "name: z").replace("name: b", "name: y")));
+            }
+            2 => lines.iter_mut().skip(at).take(length).for_each(|line| *line = format!("{}{line}", " ".repeat(by))),
+            _ => lines.iter_mut().skip(at).take(length).for_each(|line| *line = line.replace("10.0.0", "10.1.0")),
+        }
+        assert_matches_full_load(&(lines.join("\n") + "\n"));
+    }
+}

@@ -1,0 +1,178 @@
+//! A YAML or JSON tree that records source positions, for locating diagnostics.
+
+use std::collections::BTreeMap;
+use std::fmt;
+
+use serde::de::{Deserialize, Deserializer, Error, MapAccess, SeqAccess, Visitor};
+use serde_json::{Number, Value};
+use serde_saphyr::Spanned;
+
+use super::diagnostic::Diagnostic;
+
+/// A 1-based line and column.
+pub(super) type Position = (u64, u64);
+
+/// The source position of each field path.
+#[derive(Debug, Clone, Default)]
+pub(super) struct Positions {
+    /// The position of a scalar or a list item, or else of the key that introduces the value.
+    values: BTreeMap<String, Position>,
+    keys: BTreeMap<String, Position>,
+}
+
+impl Positions {
+    /// Returns the position of `path`, or of its nearest ancestor that appears in the text.
+    pub(super) fn nearest(&self, path: &str) -> Option<Position> {
+        let mut path = path;
+        loop {
+            if let Some(position) = self.values.get(path) {
+                return Some(*position);
+            }
+            path = &path[..path.rfind(['.', '['])?];
+        }
+    }
+
+    /// Returns the position of the key of the field at `path`.
+    pub(super) fn key_position(&self, path: &str) -> Option<Position> {
+        self.keys.get(path).copied()
+    }
+
+    /// Sets the diagnostic's position from its path, unless it already has one.
+    pub(super) fn locate(&self, mut diagnostic: Diagnostic) -> Diagnostic {
+        if diagnostic.line.is_none() {
+            (diagnostic.line, diagnostic.column) = self.nearest(&diagnostic.path).unzip();
+        }
+        diagnostic
+    }
+}
+
+/// An untyped YAML value whose children have source positions.
+#[derive(Debug)]
+pub(super) enum Node {
+    Scalar(Value),
+    Sequence(Vec<Spanned<Node>>),
+    Mapping(Vec<(Spanned<String>, Spanned<Node>)>),
+}
+
+impl Node {
+    /// Converts the tree to a JSON value without positions.
+    pub(super) fn to_value(&self) -> Value {
+        match self {
+            Self::Scalar(value) => value.clone(),
+            Self::Sequence(items) => {
+                Value::Array(items.iter().map(|item| item.value.to_value()).collect())
+            }
+            Self::Mapping(entries) => {
+                let entries = entries.iter();
+                let entries =
+                    entries.map(|(key, entry)| (key.value.clone(), entry.value.to_value()));
+                Value::Object(entries.collect())
+            }
+        }
+    }
+
+    /// Indexes the positions of all descendants by path.
+    pub(super) fn positions(&self) -> Positions {
+        let mut positions = Positions::default();
+        self.collect_positions("", &mut positions);
+        positions
+    }
+
+    fn collect_positions(&self, path: &str, positions: &mut Positions) {
+        match self {
+            Self::Scalar(_) => {}
+            Self::Sequence(items) => {
+                for (index, item) in items.iter().enumerate() {
+                    let path = format!("{path}[{index}]");
+                    positions.values.insert(path.clone(), position_of(item));
+                    item.value.find(&path, positions);
+                }
+            }
+            Self::Mapping(entries) => {
+                for (key, entry) in entries {
+                    let path = match path {
+                        "" => key.value.clone(),
+                        _ => format!("{path}.{}", key.value),
+                    };
+                    let position = match entry.value {
+                        Self::Scalar(_) => position_of(entry),
+                        Self::Sequence(_) | Self::Mapping(_) => position_of(key),
+                    };
+                    positions.values.insert(path.clone(), position);
+                    positions.keys.insert(path.clone(), position_of(key));
+                    entry.value.find(&path, positions);
+                }
+            }
+        }
+    }
+}
+
+fn position_of<T>(spanned: &Spanned<T>) -> Position {
+    (spanned.referenced.line(), spanned.referenced.column())
+}
+
+impl<'de> Deserialize<'de> for Node {
+    fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
+        deserializer.deserialize_any(NodeVisitor)
+    }
+}
+
+struct NodeVisitor;
+
+impl<'de> Visitor<'de> for NodeVisitor {
+    type Value = Node;
+
+    fn expecting(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str("a value, a list or a mapping")
+    }
+
+    fn visit_unit<E: Error>(self) -> Result<Node, E> {
+        Ok(Node::Scalar(Value::Null))
+    }
+
+    fn visit_none<E: Error>(self) -> Result<Node, E> {
+        Ok(Node::Scalar(Value::Null))
+    }
+
+    fn visit_bool<E: Error>(self, value: bool) -> Result<Node, E> {
+        Ok(Node::Scalar(Value::Bool(value)))
+    }
+
+    fn visit_i64<E: Error>(self, value: i64) -> Result<Node, E> {
+        Ok(Node::Scalar(value.into()))
+    }
+
+    fn visit_u64<E: Error>(self, value: u64) -> Result<Node, E> {
+        Ok(Node::Scalar(value.into()))
+    }
+
+    fn visit_f64<E: Error>(self, value: f64) -> Result<Node, E> {
+        let number =
+            Number::from_f64(value).ok_or_else(|| E::custom("expected a finite number"))?;
+        Ok(Node::Scalar(Value::Number(number)))
+    }
+
+    fn visit_str<E: Error>(self, value: &str) -> Result<Node, E> {
+        Ok(Node::Scalar(Value::String(value.to_owned())))
+    }
+
+    fn visit_string<E: Error>(self, value: String) -> Result<Node, E> {
+        Ok(Node::Scalar(Value::String(value)))
+    }
+
+    fn visit_seq<A: SeqAccess<'de>>(self, mut seq: A) -> Result<Node, A::Error> {
+        let mut items = Vec::new();
+        while let Some(item) = seq.next_element()? {
+            items.push(item);
+        }
+        Ok(Node::Sequence(items))
+    }
+
+    fn visit_map<A: MapAccess<'de>>(self, mut map: A) -> Result<Node, A::Error> {
+        let mut entries = Vec::new();
+        while let Some(entry) = map.next_entry()? {
+            entries.push(entry);
+        }
+        Ok(Node::Mapping(entries))
+    }
+}

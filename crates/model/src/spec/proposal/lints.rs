@@ -1,0 +1,289 @@
+//! Detects configurations that HAProxy accepts but that are almost certainly mistakes, such as redirect loops,
+//! overwritten session cookies, and ports shared by two frontends.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use super::binds::port_conflicts;
+use super::{Spec, verbatim_texts};
+use crate::spec::load_balancer::{Policy, SECURITY_POLICIES};
+use crate::spec::{Diagnostic, Frontend, LoadBalancer, Redirect};
+
+/// The names of session cookies in common application frameworks, in lowercase.
+const SESSION_COOKIES: [&str; 15] = [
+    "_session_id",
+    "asp.net_sessionid",
+    "cfid",
+    "ci_session",
+    "connect.sid",
+    "express.sid",
+    "express:sess",
+    "jsessionid",
+    "laravel_session",
+    "phpsessid",
+    "rack.session",
+    "session",
+    "session_id",
+    "sessionid",
+    "sid",
+];
+
+/// Returns the mistakes in `spec` that `newest` does not already have.
+pub(super) fn new_mistakes(spec: &Spec, newest: Option<&Spec>) -> Vec<Diagnostic> {
+    let existing = newest.into_iter().flat_map(find_mistakes);
+    let existing: BTreeSet<_> = existing.map(|(_, message)| message).collect();
+    let mistakes = find_mistakes(spec).into_iter();
+    let new = mistakes.filter(|(_, message)| !existing.contains(message));
+    new.map(|(path, message)| Diagnostic::new(path, message))
+        .collect()
+}
+
+/// Returns the path and message of each mistake in `spec`.
+fn find_mistakes(spec: &Spec) -> Vec<(String, String)> {
+    let mut mistakes = Vec::new();
+    for (section_index, frontend) in spec.frontends.iter().enumerate() {
+        let served = ServedUrls::from_frontend(frontend);
+        for (index, redirect) in frontend.redirects.iter().enumerate() {
+            let path = format!("frontends[{section_index}].redirects[{index}]");
+            let message = unexpanded_fetch(redirect).or_else(|| redirect_loop(redirect, &served));
+            mistakes.extend(message.map(|message| (path, message)));
+        }
+    }
+    for (section_index, backend) in spec.backends.iter().enumerate() {
+        let name = backend.cookie.as_ref().map(|cookie| cookie.name.as_str());
+        let is_session_cookie = |name: &&str| SESSION_COOKIES.contains(&name.to_ascii_lowercase().as_str());
+        if let Some(name) = name.filter(is_session_cookie) {
+            let message = format!(
+                "{name} is a common name for an application's session cookie. HAProxy would \
+                 overwrite it with the server name, which logs users out. Use a dedicated name, such \
+                 as SERVERID"
+            );
+            mistakes.push((format!("backends[{section_index}].cookie.name"), message));
+        }
+    }
+    mistakes.extend(port_conflicts(spec));
+    mistakes.extend(elb_name_mistakes(spec));
+    let raw = verbatim_texts(spec).filter(|(path, (_, text))| path.ends_with(']') && text.contains('\r'));
+    mistakes.extend(raw.map(|(path, _)| {
+        let message = "the line contains a line break, because YAML expands \\r\\n inside double quotes: use \
+             single quotes or no quotes, so that HAProxy receives the backslashes";
+        (path, message.to_owned())
+    }));
+    mistakes
+}
+
+/// Reports a redirect target that contains a sample fetch, which would not be expanded.
+fn unexpanded_fetch(redirect: &Redirect) -> Option<String> {
+    let texts = [
+        &redirect.prefix,
+        &redirect.location,
+        &redirect.replace_prefix,
+    ];
+    let text = texts.into_iter().flatten().next()?;
+    text.contains("%[").then(|| {
+        format!(
+            "{text:?} would be sent to clients literally, because %[…] is not expanded here. Add \
+             one redirect per host, or use a `raw` line: http-request redirect prefix …"
+        )
+    })
+}
+
+/// Reports a redirect whose target matches the same redirect again.
+fn redirect_loop(redirect: &Redirect, served: &ServedUrls) -> Option<String> {
+    let location = redirect.location.as_ref();
+    let location = location.or(redirect.replace_prefix.as_ref());
+    let (text, is_prefix) = match (&redirect.prefix, location) {
+        (Some(prefix), _) => (prefix, true),
+        (None, Some(location)) => (location, false),
+        (None, None) => return None,
+    };
+    let (host, target) = match text.split_once("://") {
+        // The frontend does not serve the target's scheme.
+        Some((scheme, _)) if !served.has_scheme(scheme) => return None,
+        Some((_, rest)) => {
+            let end = rest.find(['/', '?', '#']).unwrap_or(rest.len());
+            (Some(&rest[..end]), &rest[end..])
+        }
+        None => (None, text.as_str()),
+    };
+    let is_same_host = match (host, &redirect.host) {
+        // A relative target keeps the request's host, which has already matched.
+        (None, _) => true,
+        (Some(target), Some(rule_host)) => target.eq_ignore_ascii_case(rule_host),
+        // The redirect matches every host, so it loops if this frontend has a route for the target.
+        (Some(target), None) => served.hosts.contains(&target.to_ascii_lowercase()),
+    };
+    let target = target.split(['?', '#']).next().unwrap_or_default();
+    let is_below = |path: &str, prefix: &str| {
+        let prefix = format!("{}/", prefix.trim_end_matches('/'));
+        format!("{}/", path.trim_end_matches('/')).starts_with(&prefix)
+    };
+    let mut excepted = redirect.except_paths.iter();
+    let mut hosts = redirect.except_hosts.iter();
+    let is_excepted = excepted.any(|path| !is_prefix && is_below(target, path))
+        || hosts.any(|other| host.is_some_and(|host| host.eq_ignore_ascii_case(other)));
+    if is_excepted {
+        return None;
+    }
+    let is_same_path = match (&redirect.path, &redirect.path_prefix) {
+        (Some(path), _) if is_prefix => {
+            target.trim_end_matches('/').is_empty() && path.starts_with('/')
+        }
+        (Some(path), _) => path == target || (path == "/" && target.is_empty()),
+        // A prefix is followed by the request's own path, which has already matched.
+        (None, Some(prefix)) => {
+            is_below(target, prefix) || (is_prefix && target.trim_end_matches('/').is_empty())
+        }
+        (None, None) => true,
+    };
+    (is_same_host && is_same_path).then(|| {
+        format!(
+            "redirect loop: the target {text} matches this redirect again. Restrict the redirect \
+             with `host`, `path_prefix`, or `path` for one exact path"
+        )
+    })
+}
+
+/// The URLs that a frontend serves.
+struct ServedUrls {
+    /// The hosts of the frontend's routes, in lowercase.
+    hosts: BTreeSet<String>,
+    has_http: bool,
+    has_https: bool,
+}
+
+impl ServedUrls {
+    fn from_frontend(frontend: &Frontend) -> Self {
+        let hosts = frontend
+            .routes
+            .iter()
+            .filter_map(|route| route.host.as_ref());
+        Self {
+            hosts: hosts.map(|host| host.to_ascii_lowercase()).collect(),
+            has_http: frontend.binds.iter().any(|bind| bind.tls.is_none()),
+            has_https: frontend.binds.iter().any(|bind| bind.tls.is_some()),
+        }
+    }
+
+    fn has_scheme(&self, scheme: &str) -> bool {
+        match scheme.eq_ignore_ascii_case("https") {
+            true => self.has_https,
+            false => self.has_http,
+        }
+    }
+}
+
+/// Finds load balancer names that collide in DNS, and references to unknown security policies.
+fn elb_name_mistakes(spec: &Spec) -> Vec<(String, String)> {
+    let mut mistakes = Vec::new();
+    let mut by_name = BTreeMap::new();
+    for (balancer_index, balancer) in spec.load_balancers.iter().enumerate() {
+        let name = balancer.name.to_ascii_lowercase();
+        let duplicate = by_name.get(&name).copied();
+        by_name.entry(name).or_insert(balancer);
+        mistakes.extend(duplicate.map(|other: &LoadBalancer| {
+            let message = format!(
+                "{} and {} have the same DNS name, because DNS is case-insensitive: choose another name",
+                balancer.name, other.name
+            );
+            (format!("load_balancers[{balancer_index}].name"), message)
+        }));
+        for (index, policy) in balancer.policies.iter().enumerate() {
+            let reference = policy.attribute(Policy::REFERENCE);
+            let unknown = reference.filter(|name| !SECURITY_POLICIES.contains(name));
+            mistakes.extend(unknown.map(|name| {
+                let message = format!(
+                    "{name:?} is not a Classic Load Balancer security policy: use one of {}",
+                    SECURITY_POLICIES.join(", ")
+                );
+                (format!("load_balancers[{balancer_index}].policies[{index}]"), message)
+            }));
+        }
+    }
+    mistakes
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::spec::proposal::propose;
+    use crate::spec::{SpecPermission, load};
+
+    fn mistakes_in(text: &str) -> Vec<(String, String)> {
+        find_mistakes(&load(text).unwrap_or_else(|error| panic!("{error}")).spec)
+    }
+
+    fn count_redirect_mistakes(redirect: &str) -> usize {
+        let text = format!(
+            "version: 1\nfrontends:\n- name: web\n  binds: [{{port: 80}}]\n  redirects: [{redirect}]\n  \
+             routes: [{{host: www.example.com, backend: app}}]\nbackends: [{{name: app}}]\n"
+        );
+        mistakes_in(&text).len()
+    }
+
+    #[test]
+    fn only_looping_redirects_are_reported() {
+        for looping in [
+            "{path_prefix: /, location: /app/}",
+            "{path_prefix: /app, location: /app/start}",
+            "{location: /}",
+            "{path: /, location: /}",
+            "{prefix: /shop}",
+            "{prefix: 'http://www.example.com'}",
+            "{host: old.example.com, location: 'http://OLD.example.com/x'}",
+            "{host: example.com, prefix: 'https://www.%[hdr(host)]'}",
+            "{path_prefix: /old, replace_prefix: /old/new}",
+        ] {
+            assert_eq!(count_redirect_mistakes(looping), 1, "{looping}");
+        }
+        for valid in [
+            "{path: /, location: /app/}",
+            "{path_prefix: /old, location: /new}",
+            "{path_prefix: /app, location: /apple}",
+            "{host: example.com, prefix: 'http://www.example.com'}",
+            "{prefix: 'https://www.example.com'}",
+            "{prefix: 'http://elsewhere.example.net'}",
+            "{scheme: https}",
+            "{location: /soon, except_paths: [/soon]}",
+            "{path_prefix: /old, replace_prefix: /new}",
+            "{prefix: 'http://www.example.com', except_hosts: [www.example.com]}",
+        ] {
+            assert_eq!(count_redirect_mistakes(valid), 0, "{valid}");
+        }
+    }
+
+    #[test]
+    fn session_cookie_and_raw_line_break_are_reported() {
+        let text = |cookie: &str, raw: &str| {
+            format!(
+                "version: 1\nbackends: [{{name: app, cookie: {{name: {cookie}}}, raw: [{raw}]}}]\n"
+            )
+        };
+        let valid = text("SERVERID", r"'tcp-check send PING\r\n'");
+        assert_eq!(mistakes_in(&valid), []);
+        let paths: Vec<_> = mistakes_in(&text("PHPSESSID", r#""tcp-check send PING\r\n""#))
+            .into_iter()
+            .map(|(path, _)| path)
+            .collect();
+        assert_eq!(paths, ["backends[0].cookie.name", "backends[0].raw[0]"]);
+        let spec = load(&text("JSESSIONID", "")).unwrap().spec;
+        assert_eq!(new_mistakes(&spec, None).len(), 1);
+        assert_eq!(new_mistakes(&spec, Some(&spec)), []);
+    }
+
+    #[test]
+    fn elb_name_collision_and_unknown_policy_are_reported() {
+        let text = "version: 1\nload_balancers:\n- {name: MyShop}\n- name: myshop\n  policies: [{name: tls, type: SSLNegotiationPolicyType, \
+                    attributes: [{name: Reference-Security-Policy, value: ELBSecurityPolicy-TLS-1.2-2017-01}]}]\n";
+        let errors = propose(text, SpecPermission::Apply, None).unwrap_err();
+        let paths: Vec<_> = errors.0.iter().map(|diagnostic| diagnostic.path.as_str()).collect();
+        assert_eq!(
+            paths,
+            ["load_balancers[1].name", "load_balancers[1].policies[0]"]
+        );
+        let valid = text.replace("myshop", "blog").replace("1.2", "1-2");
+        propose(&valid, SpecPermission::Apply, None).unwrap();
+        // Mistakes in the stored spec are exempt.
+        let stored = load(text).unwrap().spec;
+        propose(text, SpecPermission::Apply, Some(&stored)).unwrap();
+    }
+}

@@ -1,0 +1,186 @@
+//! Warnings about changes that a canary rollout cannot evaluate reliably.
+
+use std::collections::{BTreeSet, HashMap, HashSet};
+
+use super::proposal::verbatim_texts;
+use super::{Backend, Diagnostic, Frontend, Route, Spec};
+
+/// The HAProxy directives that affect session persistence.
+const STICKY_DIRECTIVES: [&str; 4] = ["cookie", "hash-type", "stick", "stick-table"];
+
+/// Warns about regressions that the traffic analysis cannot detect, and about intended effects that it may mistake for
+/// regressions. The latter are omitted for the `accepted` frontends.
+pub fn canary_warnings(before: &Spec, after: &Spec, accepted: &BTreeSet<String>) -> Vec<Diagnostic> {
+    let mut warnings = persistence_warnings(before, after);
+    let previous = before.frontends.iter().map(|frontend| (&frontend.name, frontend));
+    let previous: HashMap<_, _> = previous.collect();
+    for (index, frontend) in after.frontends.iter().enumerate() {
+        if accepted.contains(&frontend.name) {
+            continue;
+        }
+        if let Some(before) = previous.get(&frontend.name) {
+            let path = format!("frontends[{index}]");
+            let restrictions = new_restrictions(before, frontend).into_iter();
+            warnings.extend(restrictions.map(|(field, description)| {
+                let name = &frontend.name;
+                let message = format!(
+                    "{name} {description}. More rejected requests can fail a rollout; if they are intended, use `hafleet apply --accept {name}`"
+                );
+                Diagnostic::new(format!("{path}.{field}"), message)
+            }));
+        }
+    }
+    warnings
+}
+
+/// Finds changes that alter or remove session persistence.
+fn persistence_warnings(before: &Spec, after: &Spec) -> Vec<Diagnostic> {
+    let mut paths = Vec::new();
+    let previous = before.backends.iter().map(|backend| (&backend.name, backend));
+    let previous: HashMap<_, _> = previous.collect();
+    for (index, backend) in after.backends.iter().enumerate() {
+        if let Some(before) = previous.get(&backend.name) {
+            let field = changed_persistence_field(before, backend);
+            paths.extend(field.map(|field| format!("backends[{index}].{field}")));
+        }
+    }
+    let new_lines: HashSet<_> = raw_lines(after).map(|(_, line)| line).collect();
+    let removed = raw_lines(before).find(|(_, line)| is_sticky(line) && !new_lines.contains(line));
+    paths.extend(removed.map(|(path, _)| path));
+    let message = "this changes session persistence. During a rollout, clients that switch between load \
+         balancers lose their session, which no metric shows: apply the change to all nodes \
+         together, when traffic is low";
+    let warnings = paths.into_iter().map(|path| Diagnostic::new(path, message));
+    warnings.collect()
+}
+
+fn changed_persistence_field(before: &Backend, after: &Backend) -> Option<&'static str> {
+    match () {
+        () if before.cookie.is_some() && before.cookie != after.cookie => Some("cookie"),
+        () if before.uses_hashing() && before.balance != after.balance => Some("balance"),
+        () if before.uses_hashing() && before.is_consistent() != after.is_consistent() => {
+            Some("hash_type")
+        }
+        () => None,
+    }
+}
+
+/// Returns all raw HAProxy lines, with their paths.
+fn raw_lines(spec: &Spec) -> impl Iterator<Item = (String, &str)> {
+    verbatim_texts(spec).flat_map(|(path, (_, text))| {
+        let lines = text.lines().map(str::trim);
+        lines.map(move |line| (path.clone(), line))
+    })
+}
+
+fn is_sticky(line: &str) -> bool {
+    let (word, rest) = line.split_once(char::is_whitespace).unwrap_or((line, ""));
+    STICKY_DIRECTIVES.contains(&word) || word == "balance" && is_hash(rest.trim_start())
+}
+
+fn is_hash(balance: &str) -> bool {
+    let algorithm = balance.split([' ', '(']).next();
+    algorithm.is_some_and(|algorithm| Backend::HASH_ALGORITHMS.contains(&algorithm))
+}
+
+/// Describes the changes that may cause `after` to reject more requests, by field.
+fn new_restrictions(before: &Frontend, after: &Frontend) -> Vec<(&'static str, String)> {
+    let mut restrictions = Vec::new();
+    let mut new_routes: HashMap<_, Vec<&Route>> = HashMap::new();
+    for route in &after.routes {
+        new_routes.entry(route_key(route)).or_default().push(route);
+    }
+    let still_exists = |route: &&Route| {
+        let others = new_routes.get(&route_key(route));
+        others.is_some_and(|others| others.iter().any(|other| has_same_conditions(route, other)))
+    };
+    let removed = before.routes.iter().filter(|route| !still_exists(route)).count();
+    if removed > 0 {
+        let routes = if removed == 1 { "route" } else { "routes" };
+        restrictions.push(("routes", format!("loses {removed} {routes}")));
+    }
+    if after
+        .access
+        .iter()
+        .any(|rule| !before.access.contains(rule))
+    {
+        restrictions.push(("access", "gets new access rules".to_owned()));
+    }
+    let is_new = |limit| !before.rate_limits.contains(limit);
+    if after.rate_limits.iter().any(is_new) {
+        restrictions.push(("rate_limits", "gets new rate limits".to_owned()));
+    }
+    restrictions
+}
+
+/// Returns the host and path prefix, by which routes are indexed because there may be thousands.
+fn route_key(route: &Route) -> (Option<&str>, Option<&str>) {
+    (route.host.as_deref(), route.path_prefix.as_deref())
+}
+
+/// Returns whether two routes have the same conditions, apart from the host and path prefix.
+fn has_same_conditions(route: &Route, other: &Route) -> bool {
+    route.methods == other.methods
+        && route.headers == other.headers
+        && route.query == other.query
+        && route.networks == other.networks
+        && route.sni == other.sni
+        && route.share == other.share
+        && route.share_by == other.share_by
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::spec::load;
+
+    const BASE_SPEC: &str = "version: 1
+frontends:
+- {name: web, binds: [{port: 80}], routes: [{path_prefix: /api, backend: api}, {host: a.test, backend: app}], default_backend: app}
+backends:
+- {name: app, cookie: {name: SERVER}}
+- {name: api, balance: uri, raw: [stick-table type ip size 1m]}
+";
+
+    fn warning_paths(from: &str, to: &str) -> Vec<String> {
+        let spec = |text: &str| load(text).unwrap().spec;
+        let after = BASE_SPEC.replace(from, to);
+        assert_ne!(after, BASE_SPEC);
+        let warnings = canary_warnings(&spec(BASE_SPEC), &spec(&after), &BTreeSet::new());
+        warnings.into_iter().map(|warning| warning.path).collect()
+    }
+
+    #[test]
+    fn persistence_and_restriction_changes_cause_warnings() {
+        for (from, to, paths) in [
+            ("name: SERVER", "name: OTHER", &["backends[0].cookie"][..]),
+            (
+                "balance: uri",
+                "balance: roundrobin",
+                &["backends[1].balance"],
+            ),
+            ("size 1m", "size 2m", &["backends[1].raw[0]"]),
+            (
+                ", raw: [stick-table type ip size 1m]",
+                "",
+                &["backends[1].raw[0]"],
+            ),
+            (
+                "{path_prefix: /api, backend: api}, ",
+                "",
+                &["frontends[0].routes"],
+            ),
+            (
+                "default_backend",
+                "access: [{deny: [192.0.2.1]}], rate_limits: [{requests: 9, per: 1s}], default_backend",
+                &["frontends[0].access", "frontends[0].rate_limits"],
+            ),
+            // These changes neither break sessions nor reject requests.
+            ("/api, backend: api", "/api, backend: app", &[]),
+            ("{port: 80}", "{port: 81}", &[]),
+            ("name: api,", "name: api, cookie: {name: NEW},", &[]),
+        ] {
+            assert_eq!(warning_paths(from, to), paths, "{to}");
+        }
+    }
+}

@@ -1,0 +1,484 @@
+//! Reports all schema errors in a spec, although serde stops at the first.
+//!
+//! After each error, the untyped value is repaired with a best guess and deserialized again. Errors that may be caused
+//! by a repair are suppressed.
+
+use std::collections::BTreeSet;
+
+use serde_json::{Value, json};
+use serde_path_to_error::Segment;
+
+use super::diagnostic::Diagnostic;
+use super::load::count_values;
+use super::positions::{Node, Positions};
+use super::validate::closest_match;
+use super::{Spec, unknown_field, validate};
+
+/// The maximum number of errors that are reported.
+const MAX_ERRORS: usize = 20;
+
+/// The value count from which only the first error is reported, because each further error costs another pass.
+const MAX_VALUES_FOR_RECOVERY: usize = 50_000;
+
+/// A deserialization error with the path at which it occurred.
+pub(super) type PathError = serde_path_to_error::Error<serde_json::Error>;
+
+/// Returns the errors in `root` in source order, given the `first` error from deserializing it.
+pub(super) fn collect_errors(root: &Node, first: PathError) -> Vec<Diagnostic> {
+    let positions = root.positions();
+    let mut diagnostics = Vec::new();
+    let mut value = root.to_value();
+    let is_small = count_values(&value) < MAX_VALUES_FOR_RECOVERY;
+    let mut repairs = Repairs::default();
+    let mut error = first;
+    loop {
+        let message = error.inner().to_string();
+        let path: Vec<Segment> = error.path().iter().cloned().collect();
+        if !repairs.caused_missing_field(&path, &message) {
+            diagnostics.push(to_diagnostic(&path, &message, &positions));
+        }
+        let can_continue = diagnostics.len() < MAX_ERRORS && is_small;
+        if !can_continue || !repairs.repair(&mut value, &path, &message) {
+            break;
+        }
+        match serde_path_to_error::deserialize::<_, Spec>(&value) {
+            Ok(spec) => {
+                let semantic = validate::validate(&spec).into_iter();
+                let semantic = semantic.filter(|diagnostic| !repairs.may_affect(&diagnostic.path));
+                diagnostics.extend(semantic.map(|diagnostic| positions.locate(diagnostic)));
+                break;
+            }
+            Err(next) => error = next,
+        }
+    }
+    diagnostics.truncate(MAX_ERRORS);
+    diagnostics.sort_by_key(|diagnostic| (diagnostic.line, diagnostic.column));
+    diagnostics
+}
+
+/// The repairs that were made so that deserialization could continue.
+#[derive(Default)]
+struct Repairs {
+    /// The paths of removed fields.
+    removed_fields: BTreeSet<String>,
+    /// The top-level items that contain a repair, such as `frontends[0]`.
+    changed_items: BTreeSet<String>,
+    /// Whether a repair may have broken references from other items.
+    affects_references: bool,
+}
+
+impl Repairs {
+    /// Returns whether the error is about a missing field that a repair removed.
+    fn caused_missing_field(&self, path: &[Segment], message: &str) -> bool {
+        let field = message.strip_prefix("missing field `");
+        let field = field.and_then(|rest| rest.split('`').next());
+        field.is_some_and(|field| self.removed_fields.contains(&join_path(&format_path(path), field)))
+    }
+
+    /// Returns whether a repair may have caused a validation error at `path`.
+    fn may_affect(&self, path: &str) -> bool {
+        self.affects_references || path.is_empty() || self.changed_items.iter().any(|item| path.starts_with(item))
+    }
+
+    /// Repairs the error at `path`. Returns `false` if that is not possible.
+    fn repair(&mut self, value: &mut Value, path: &[Segment], message: &str) -> bool {
+        let mut names = message.split('`').skip(1).step_by(2);
+        let mut path = path.to_vec();
+        if message.starts_with("unknown field") {
+            let Some(field) = names.next() else {
+                return false;
+            };
+            if key(path.last()) != Some(field) {
+                path.push(Segment::Map {
+                    key: field.to_owned(),
+                });
+            }
+            let intended = unknown_field::intended_field(&format_path(&path), field, names);
+            self.record(&path);
+            return with_parent(value, &path, |fields| {
+                let value = fields.remove(field);
+                if let (Some(value), Some(intended)) = (value, intended) {
+                    fields.entry(intended).or_insert(value);
+                }
+            });
+        }
+        if message.starts_with("missing field") {
+            return false;
+        }
+        self.record(&path);
+        let expected = message
+            .rsplit_once("expected ")
+            .map_or("", |(_, expected)| expected);
+        let substitute = match expected {
+            "u8" | "u16" | "u32" | "u64" => Some(json!(1)),
+            "a string" => Some(json!("x")),
+            "a sequence" => Some(json!([])),
+            "a boolean" => Some(json!(true)),
+            _ if message.starts_with("unknown variant") => names.nth(1).map(|variant| json!(variant)),
+            _ => None,
+        };
+        match (substitute, value_at(value, &path)) {
+            (Some(substitute), Some(current)) if *current != substitute => {
+                *current = substitute;
+                true
+            }
+            // Removing one item would shift the indexes of the others, so remove the whole list.
+            _ => {
+                while matches!(path.last(), Some(segment) if key(Some(segment)).is_none()) {
+                    path.pop();
+                }
+                let Some(field) = key(path.last()).map(str::to_owned) else {
+                    return false;
+                };
+                self.removed_fields.insert(format_path(&path));
+                with_parent(value, &path, |fields| {
+                    fields.remove(&field);
+                })
+            }
+        }
+    }
+
+    fn record(&mut self, path: &[Segment]) {
+        let item = path.get(..2).unwrap_or(path);
+        self.changed_items.insert(format_path(item));
+        self.affects_references |= path.len() < 3 || key(path.last()) == Some("name");
+    }
+}
+
+fn key(segment: Option<&Segment>) -> Option<&str> {
+    match segment {
+        Some(Segment::Map { key }) => Some(key),
+        _ => None,
+    }
+}
+
+fn value_at<'v>(value: &'v mut Value, path: &[Segment]) -> Option<&'v mut Value> {
+    path.iter().try_fold(value, |value, segment| match segment {
+        Segment::Seq { index } => value.get_mut(*index),
+        Segment::Map { key } => value.get_mut(key),
+        // An enum segment does not descend into the value.
+        Segment::Enum { .. } => Some(value),
+        Segment::Unknown => None,
+    })
+}
+
+/// Calls `change` with the mapping that contains `path`. Returns `false` if the parent is not a mapping.
+fn with_parent(
+    value: &mut Value,
+    path: &[Segment],
+    change: impl FnOnce(&mut serde_json::Map<String, Value>),
+) -> bool {
+    let parent = path.split_last().and_then(|(_, parent)| value_at(value, parent));
+    match parent {
+        Some(Value::Object(fields)) => {
+            change(fields);
+            true
+        }
+        _ => false,
+    }
+}
+
+fn format_path(path: &[Segment]) -> String {
+    let mut text = String::new();
+    for segment in path {
+        match segment {
+            Segment::Seq { index } => text.push_str(&format!("[{index}]")),
+            Segment::Map { key } => text = join_path(&text, key),
+            Segment::Enum { .. } | Segment::Unknown => {}
+        }
+    }
+    text
+}
+
+fn join_path(path: &str, field: &str) -> String {
+    match path {
+        "" => field.to_owned(),
+        _ => format!("{path}.{field}"),
+    }
+}
+
+/// Converts a serde error message into a diagnostic in the spec's terms.
+fn to_diagnostic(path: &[Segment], message: &str, positions: &Positions) -> Diagnostic {
+    let path = format_path(path);
+    let mut names = message.split('`').skip(1).step_by(2);
+    if message.starts_with("unknown field")
+        && let Some(name) = names.next()
+    {
+        let parent = path.strip_suffix(name).unwrap_or(&path);
+        let parent = parent.trim_end_matches('.');
+        let field = join_path(parent, name);
+        let valid: Vec<_> = names.collect();
+        let remedy = unknown_field::remedy(parent, name, &valid);
+        let (line, column) = positions.key_position(&field).unzip();
+        return Diagnostic {
+            path: parent.to_owned(),
+            line,
+            column,
+            message: format!("unknown field {name:?}. {remedy}"),
+        };
+    }
+    let message = match message {
+        _ if message.starts_with("unknown variant") => {
+            let name = names.next().unwrap_or_default();
+            let valid: Vec<_> = names.collect();
+            let suggestion = closest_match(name, valid.iter().copied());
+            let remedy = suggestion.map_or_else(
+                || format!("Use one of {}", valid.join(", ")),
+                |suggestion| format!("Did you mean {suggestion:?}?"),
+            );
+            format!("{name:?} is not a valid value. {remedy}")
+        }
+        _ => match message.strip_prefix("missing field `") {
+            Some(field) => format!("required field {:?} is missing", field.trim_end_matches('`')),
+            None => describe_type_error(&path, message),
+        },
+    };
+    positions.locate(Diagnostic::new(path, message))
+}
+
+/// Rewrites a type error, such as `invalid type: string "http", expected u16`, in YAML terms and with an example.
+fn describe_type_error(path: &str, message: &str) -> String {
+    let parts = message
+        .strip_prefix("invalid type: ")
+        .or_else(|| message.strip_prefix("invalid value: "))
+        .and_then(|rest| rest.rsplit_once(", expected "));
+    let Some((found, expected)) = parts else {
+        return message.to_owned();
+    };
+    let quoted = found.split_once(['`', '"']).map(|(_, rest)| rest);
+    let value = quoted.map(|rest| rest.trim_end_matches(['`', '"']));
+    let actual = match (found, value) {
+        ("map", _) => "a mapping".to_owned(),
+        ("sequence", _) => "a list".to_owned(),
+        ("null" | "unit value", _) => "an empty value".to_owned(),
+        (_, Some(value)) if found.starts_with("string") => format!("{value:?}"),
+        (_, Some(value)) => value.to_owned(),
+        _ => found.to_owned(),
+    };
+    let field = path.rsplit('.').next().unwrap_or(path);
+    let name = field.split('[').next().unwrap_or_default();
+    let is_item = field.ends_with(']');
+    let number = |max: u64| format!("an integer from 0 to {max}");
+    let (description, example) = match expected {
+        "u8" => (number(u8::MAX.into()), None),
+        "u16" => (number(u16::MAX.into()), None),
+        "u32" => (number(u32::MAX.into()), None),
+        "u64" => (number(u64::MAX), None),
+        "a boolean" => ("true or false".to_owned(), None),
+        "a string" => {
+            let example = value
+                .filter(|_| !is_item)
+                .map(|value| format!("{name}: {}", quote(value)));
+            ("a quoted string".to_owned(), example)
+        }
+        "a sequence" => {
+            let item = value.filter(|value| !value.is_empty());
+            let is_plain = |item: &str| {
+                item.chars()
+                    .all(|letter| letter.is_alphanumeric() || "._/-".contains(letter))
+            };
+            let example = item.map(|item| match is_plain(item) {
+                true => format!("{name}: [{item}]"),
+                false => format!("{name}: [{}]", quote(item)),
+            });
+            ("a list".to_owned(), example.or_else(|| example_for(path)))
+        }
+        "a map" | "a mapping" => ("a mapping".to_owned(), example_for(path)),
+        other if other.starts_with("struct ") => ("a mapping".to_owned(), example_for(path)),
+        other => (other.to_owned(), None),
+    };
+    let message = format!("expected {description}, found {actual}");
+    match example {
+        Some(example) => format!("{message}. For example: {example}"),
+        None => message,
+    }
+}
+
+/// Quotes `text` as a JSON string, which YAML parses back unchanged.
+fn quote(text: &str) -> String {
+    serde_json::Value::from(text).to_string()
+}
+
+/// Examples of structured fields, each with the name of its parent section.
+const FIELD_EXAMPLES: [(&str, &str); 26] = [
+    ("", "global: {maxconn: 20000}"),
+    ("", "defaults: {timeouts: {client: 30s}}"),
+    ("", "addresses: [{ip: 192.0.2.10}]"),
+    ("", "certificates: [{names: [www.example.com]}]"),
+    ("", "files: {countries.map: '192.0.2.0/24 de'}"),
+    (
+        "",
+        "frontends: [{name: web, binds: [{port: 80}], default_backend: app}]",
+    ),
+    (
+        "",
+        "backends: [{name: app, servers: [{name: app1, address: 10.0.0.1, port: 8080}]}]",
+    ),
+    ("frontends", "binds: [{port: 80}]"),
+    ("frontends", "routes: [{path_prefix: /api, backend: api}]"),
+    ("frontends", "timeouts: {client: 30s}"),
+    ("frontends", "log: {target: /dev/log}"),
+    ("frontends", "forwarded: {trusted: [10.0.0.0/8]}"),
+    ("frontends", "request_headers: {set: {X-Env: production}}"),
+    ("frontends", "response_headers: {remove: [Server]}"),
+    ("frontends", "hsts: {days: 365}"),
+    ("frontends", "cors: {origins: ['https://www.example.com']}"),
+    ("frontends", "compression: {types: [text/html]}"),
+    ("binds", "tls: {certificates: [www.example.com.pem]}"),
+    (
+        "backends",
+        "servers: [{name: app1, address: 10.0.0.1, port: 8080}]",
+    ),
+    ("backends", "health_check: {type: http, path: /healthz}"),
+    ("backends", "cookie: {name: SERVER}"),
+    ("backends", "timeouts: {server: 30s}"),
+    ("backends", "discovered: {maxconn: 100}"),
+    ("servers", "tls: {server_name: app.example.com}"),
+    ("discovered", "tls: {server_name: app.example.com}"),
+    ("routes", "headers: {X-Beta: '1'}"),
+];
+
+fn example_for(path: &str) -> Option<String> {
+    let mut keys = path
+        .rsplit('.')
+        .map(|part| part.split('[').next().unwrap_or_default());
+    let field = keys.next()?;
+    let parent = keys.next().unwrap_or_default();
+    let entry = FIELD_EXAMPLES
+        .iter()
+        .find(|(section, example)| *section == parent && example.split(':').next() == Some(field));
+    entry.map(|(_, example)| (*example).to_owned())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::spec::load;
+
+    fn error_messages(frontend: &str, backend: &str) -> Vec<String> {
+        let text = format!(
+            "version: 1\nfrontends:\n- {{name: web, default_backend: app, binds: [{{port: 80}}]{frontend}}}\nbackends:\n- {{name: app{backend}}}\n"
+        );
+        let diagnostics = load(&text).unwrap_err().0;
+        diagnostics.iter().map(ToString::to_string).collect()
+    }
+
+    #[test]
+    fn type_error_includes_example() {
+        for (frontend, expected) in [
+            (
+                ", cors: true",
+                "expected a mapping, found true. For example: cors: {",
+            ),
+            (
+                ", access: [{allow: 10.0.0.0/8}]",
+                "expected a list, found \"10.0.0.0/8\". For example: allow: [10.0.0.0/8]",
+            ),
+            (
+                ", raw: 'http-request deny if { path / }'",
+                "For example: raw: [\"http-request deny if { path / }\"]",
+            ),
+            (
+                ", routes: [{headers: {X-A: 2}, backend: app}]",
+                "expected a quoted string, found 2. For example: X-A: \"2\"",
+            ),
+            (
+                ", maxconn: many",
+                "expected an integer from 0 to 4294967295, found \"many\"",
+            ),
+            (
+                ", mode: htp",
+                "\"htp\" is not a valid value. Did you mean \"http\"?",
+            ),
+        ] {
+            let messages = error_messages(frontend, "");
+            assert_eq!(messages.len(), 1, "{messages:?}");
+            assert!(messages[0].contains(expected), "{messages:?}");
+        }
+    }
+
+    #[test]
+    fn all_errors_are_reported() {
+        let messages = error_messages(
+            ", maxcon: 5, cors: true",
+            ", mode: 7, servers: [{name: a, address: 10.0.0.1, port: http}, {name: b, address: 10.0.0.1, port: 80, wieght: 1}]",
+        );
+        assert_eq!(messages.len(), 5, "{messages:#?}");
+        for (message, expected) in messages.iter().zip([
+            "unknown field \"maxcon\". Did you mean \"maxconn\"?",
+            "cors: expected a mapping",
+            "mode: ",
+            "port: expected an integer",
+            "unknown field \"wieght\". Did you mean \"weight\"?",
+        ]) {
+            assert!(message.contains(expected), "{message}");
+        }
+        let text = "version: 1\nfrontends:\n- {name: web, binds: [{port: 80, tls: true}], default_backend: app}\n\
+                    - {name: other, binds: [{port: 81}], default_backend: ap}\nbackends:\n- {name: app}\n";
+        let diagnostics = load(text).unwrap_err().0;
+        assert_eq!(diagnostics.len(), 2, "{diagnostics:?}");
+        assert_eq!((diagnostics[0].line, diagnostics[1].line), (Some(3), Some(4)));
+        assert!(
+            diagnostics[0].message.contains("tls: {certificates: ["),
+            "{diagnostics:?}"
+        );
+        assert!(diagnostics[1].message.contains("\"ap\""), "{diagnostics:?}");
+    }
+
+    #[test]
+    fn follow_on_errors_are_suppressed() {
+        let messages = error_messages("", ", servers: [{name: a, address: [1], port: 80}]");
+        assert_eq!(messages.len(), 1, "{messages:?}");
+        // The malformed `backends` may have been meant to define `app`, so the reference is not reported.
+        let text = "version: 1\nbackends: 5\nfrontends: [{name: web, binds: [{port: 80}], default_backend: app}]\n";
+        assert_eq!(load(text).unwrap_err().0.len(), 1);
+    }
+
+    #[test]
+    fn unknown_field_is_located_at_its_key() {
+        let text = "version: 1\nfrontends:\n  - name: web\n    default-backend: app\n    binds: [{port: 80}]\nbackends: [{name: app}]\n";
+        let diagnostics = load(text).unwrap_err();
+        let first = diagnostics.to_string();
+        let expected = "4:5: frontends[0]: unknown field \"default-backend\". Did you mean \"default_backend\"?";
+        assert!(first.starts_with(expected), "{first}");
+    }
+
+    #[test]
+    fn field_examples_are_valid() {
+        for (section, example) in FIELD_EXAMPLES {
+            let spec = match section {
+                "" if example.starts_with("frontends") => {
+                    format!("{example}, backends: [{{name: app}}]")
+                }
+                "" => example.to_owned(),
+                _ => {
+                    let mut frontend =
+                        vec!["name: web".to_owned(), "default_backend: app".to_owned()];
+                    let mut backend = vec!["name: app".to_owned()];
+                    let server = "name: a, address: 10.0.0.1, port: 80";
+                    let mut bind = "binds: [{port: 80}]".to_owned();
+                    match section {
+                        "frontends" if example.starts_with("binds") => {}
+                        "frontends" => {
+                            frontend.push(example.replace("backend: api", "backend: app"));
+                        }
+                        "binds" => bind = format!("binds: [{{port: 443, {example}}}]"),
+                        "routes" => frontend.push(format!("routes: [{{backend: app, {example}}}]")),
+                        "backends" => backend.push(example.to_owned()),
+                        "servers" => backend.push(format!("servers: [{{{server}, {example}}}]")),
+                        "discovered" => backend.push(format!("discovered: {{{example}}}")),
+                        other => panic!("{other}"),
+                    }
+                    frontend.push(bind);
+                    format!(
+                        "frontends: [{{{}}}], backends: [{{{}}}]",
+                        frontend.join(", "),
+                        backend.join(", ")
+                    )
+                }
+            };
+            let loaded = load(&format!("{{version: 1, {spec}}}"));
+            assert!(loaded.is_ok(), "{example}: {}", loaded.unwrap_err());
+        }
+    }
+}

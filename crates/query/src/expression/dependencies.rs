@@ -1,0 +1,136 @@
+//! Tracking of the data that an expression uses, so that nodes send nothing else.
+
+use std::collections::BTreeSet;
+
+use crate::part::PartRequest;
+use crate::server::ServerState;
+use crate::statistics::{Columns, RowKind, Selection};
+use crate::{columns, info};
+
+use super::types::Type;
+
+/// The rows, columns and fields that an expression uses. The type checker only adds to them.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub(super) struct Dependencies {
+    kinds: BTreeSet<RowKind>,
+    columns: Columns,
+    info: Columns,
+    /// Whether the expression uses a backend's `servers` list.
+    pub(super) nested_servers: bool,
+    /// The row lists of a load balancer that the expression uses.
+    pub(super) lists: BTreeSet<RowKind>,
+    /// The backends that function calls name with a literal.
+    backends: BTreeSet<String>,
+    /// Whether a function call needs the servers of backends that are not known at compile time.
+    pub(super) all_servers: bool,
+    /// Whether the expression uses the client connection, request or error counters.
+    pub(super) counters: bool,
+}
+
+/// The columns that determine a server's state and whether it is a backup.
+const SERVER_STATE_COLUMNS: [&str; 4] = {
+    let [status, weight, check] = ServerState::COLUMNS;
+    [status, weight, check, "bck"]
+};
+
+impl Dependencies {
+    /// Records the use of field `name` of `record`.
+    pub(super) fn add_field(&mut self, record: &Type, name: &str) {
+        match record {
+            Type::Lb => match name {
+                "frontends" => self.add_list(RowKind::Frontend),
+                "backends" => self.add_list(RowKind::Backend),
+                "servers" => self.add_list(RowKind::Server),
+                "listeners" => self.add_list(RowKind::Listener),
+                "connections" | "request_rate" | "errors" => self.counters = true,
+                _ => {}
+            },
+            Type::Info => {
+                self.info.insert(name);
+                if let Some(alias) = info::alias(name) {
+                    self.info.insert(alias);
+                }
+            }
+            Type::Row(RowKind::Backend) if name == "servers" => {
+                self.nested_servers = true;
+                self.kinds.insert(RowKind::Server);
+            }
+            Type::Row(RowKind::Server) if name == "state" || name == "backup" => {
+                for column in SERVER_STATE_COLUMNS {
+                    self.columns.insert(column);
+                }
+            }
+            Type::Row(_) => {
+                self.columns.insert(name);
+                if let Some(alias) = columns::alias(name) {
+                    self.columns.insert(alias);
+                }
+            }
+            _ => {}
+        }
+    }
+
+    fn add_list(&mut self, kind: RowKind) {
+        self.kinds.insert(kind);
+        self.lists.insert(kind);
+    }
+
+    /// Records that a whole value of type `ty` may appear in the result, so all of its fields are needed.
+    pub(super) fn add_all_fields(&mut self, ty: &Type) {
+        for record in ty.records() {
+            match record {
+                Type::Info => self.info = Columns::All,
+                Type::Row(kind) => {
+                    self.columns = Columns::All;
+                    if kind == RowKind::Backend {
+                        self.nested_servers = true;
+                        self.kinds.insert(RowKind::Server);
+                    }
+                }
+                Type::Lb => {
+                    self.counters = true;
+                    self.info = Columns::All;
+                    self.columns = Columns::All;
+                    for kind in [RowKind::Frontend, RowKind::Backend, RowKind::Server] {
+                        self.add_list(kind);
+                    }
+                    self.add_list(RowKind::Listener);
+                }
+                _ => {}
+            }
+        }
+    }
+
+    /// Records that a function call uses a backend. `name` is `None` if it is not known at compile time.
+    pub(super) fn add_backend(&mut self, name: Option<&str>) {
+        match name {
+            Some(name) => {
+                self.backends.insert(name.to_owned());
+            }
+            None => self.all_servers = true,
+        }
+        for column in SERVER_STATE_COLUMNS {
+            self.columns.insert(column);
+        }
+    }
+
+    /// Builds the request for these dependencies.
+    pub(super) fn part_request(&self) -> PartRequest {
+        let mut kinds = self.kinds.clone();
+        if self.all_servers || !self.backends.is_empty() {
+            kinds.extend([RowKind::Backend, RowKind::Server]);
+        }
+        let only_functions = self.kinds.is_empty() && !self.all_servers;
+        let table = Selection {
+            kinds,
+            columns: self.columns.clone(),
+            proxies: only_functions.then(|| self.backends.clone()),
+        };
+        PartRequest {
+            counters: self.counters,
+            table: (!table.kinds.is_empty()).then_some(table),
+            info: self.info.clone(),
+            ..PartRequest::default()
+        }
+    }
+}

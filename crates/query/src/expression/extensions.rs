@@ -1,0 +1,164 @@
+//! The implementation of the functions that hafleet adds to CEL.
+
+use std::sync::Arc;
+
+use cel::Value;
+
+use crate::answer::Standing;
+use crate::checks::{Check, Percentage};
+use crate::part::{GatheredParts, Part, backend_suggestions};
+use crate::tally::Tally;
+use crate::v1::{ConvergedCheck, NodePart, RestartImpactCheck, RollingRestartCheck, UpCheck};
+
+use super::budget::{Budget, EvalError};
+use super::functions::Function;
+use super::operators;
+
+/// The cost of running a built-in check, in steps per statistics row and per load balancer.
+const CHECK_STEPS_PER_ROW: usize = 8;
+const CHECK_STEPS_PER_PART: usize = 64;
+
+pub(super) fn call(
+    function: Function,
+    arguments: &[Value],
+    gathered: &GatheredParts,
+    budget: &mut Budget,
+) -> Result<Value, EvalError> {
+    for argument in arguments {
+        budget.read_string(argument)?;
+    }
+    match (function, arguments) {
+        (Function::Sum, [Value::List(values)]) => sum(values, budget),
+        (Function::Min | Function::Max, [Value::List(values)]) => min_or_max(function, values, budget),
+        (Function::Flatten, [Value::List(lists)]) => flatten(lists, budget),
+        (Function::RollingRestartable, [Value::String(backend), Value::Int(at_a_time), fraction]) => {
+            let fraction = match fraction {
+                Value::Float(fraction) => *fraction,
+                Value::Int(0) => 0.0,
+                Value::Int(1) => 1.0,
+                _ => f64::NAN,
+            };
+            let min_up = Percentage::new(fraction).map_err(|error| EvalError::failed(error.to_string()))?;
+            let at_a_time = u32::try_from(*at_a_time).ok().filter(|count| *count > 0);
+            let at_a_time =
+                at_a_time.ok_or_else(|| EvalError::failed("AT_A_TIME must be at least 1"))?;
+            let check = Check::RollingRestart(RollingRestartCheck {
+                backend: backend.to_string(),
+                at_a_time,
+                min_up_millionths: min_up.millionths(),
+            });
+            run_check(&check, gathered, budget, |stats| {
+                Tally::from_statistics(stats, backend, |_| false).into_iter().collect()
+            })
+        }
+        (Function::Up, [Value::String(backend)]) => {
+            let check = Check::Up(UpCheck {
+                backend: backend.to_string(),
+                ..UpCheck::default()
+            });
+            run_check(&check, gathered, budget, |stats| {
+                Tally::from_statistics(stats, backend, |_| false).into_iter().collect()
+            })
+        }
+        (Function::SurvivesRestart, [Value::String(server)]) => {
+            let servers = vec![server.to_string()];
+            let check = Check::RestartImpact(RestartImpactCheck { servers });
+            let request = check.part_request(gathered.at);
+            run_check(&check, gathered, budget, |stats| request.impact_tallies(stats))
+        }
+        (Function::Converged, []) => {
+            run_check(&Check::Converged(ConvergedCheck {}), gathered, budget, |_| {
+                Vec::new()
+            })
+        }
+        (Function::Connections, []) => {
+            budget.step(gathered.parts.len())?;
+            let current = gathered.parts.iter().filter_map(Part::connections);
+            let sum = current.fold(0, u64::saturating_add);
+            Ok(Value::Int(i64::try_from(sum).unwrap_or(i64::MAX)))
+        }
+        _ => Err(EvalError::failed(format!("expected {}", function.usage()))),
+    }
+}
+
+/// Runs a built-in check and converts its status to a bool. An UNKNOWN status becomes an error.
+fn run_check(
+    check: &Check,
+    gathered: &GatheredParts,
+    budget: &mut Budget,
+    tallies: impl Fn(&crate::Statistics) -> Vec<Tally>,
+) -> Result<Value, EvalError> {
+    budget.step(gathered.row_count() * CHECK_STEPS_PER_ROW + gathered.parts.len() * CHECK_STEPS_PER_PART)?;
+    let part = |part: &Part| Part {
+        message: NodePart {
+            tallies: part.table.as_ref().map(&tallies).unwrap_or_default(),
+            backends: part.table.as_ref().map(backend_suggestions).unwrap_or_default(),
+            ..part.message.clone()
+        },
+        age: part.age,
+        ..Part::default()
+    };
+    let gathered = GatheredParts {
+        parts: gathered.parts.iter().map(part).collect(),
+        missing: gathered.missing.clone(),
+        newest_revision: gathered.newest_revision.clone(),
+        newest_endpoints: gathered.newest_endpoints.clone(),
+        at: gathered.at,
+    };
+    // `Expression::answer` has already enforced the limit on missing nodes.
+    let answer = check.answer(&gathered, u32::MAX);
+    match answer.standing() {
+        Standing::Ok => Ok(Value::Bool(true)),
+        Standing::Warning => Ok(Value::Bool(!matches!(check, Check::Converged(_)))),
+        Standing::Critical => Ok(Value::Bool(false)),
+        Standing::Unknown | Standing::Unspecified => Err(EvalError::failed(answer.summary)),
+    }
+}
+
+fn flatten(lists: &[Value], budget: &mut Budget) -> Result<Value, EvalError> {
+    let mut flattened = Vec::new();
+    for list in lists {
+        let Value::List(values) = list else {
+            return Err(EvalError::failed("flatten requires a list of lists"));
+        };
+        budget.allocate((1 + values.len()) * size_of::<Value>())?;
+        flattened.extend(values.iter().cloned());
+    }
+    Ok(Value::List(Arc::new(flattened)))
+}
+
+fn sum(values: &[Value], budget: &mut Budget) -> Result<Value, EvalError> {
+    budget.step(values.len())?;
+    let mut total = Value::Int(0);
+    for (index, value) in values.iter().enumerate() {
+        total = match (&total, value) {
+            (_, first @ (Value::Float(_) | Value::UInt(_))) if index == 0 => first.clone(),
+            (Value::Int(left), Value::Int(right)) => Value::Int(left.saturating_add(*right)),
+            (Value::UInt(left), Value::UInt(right)) => Value::UInt(left.saturating_add(*right)),
+            (Value::Float(left), Value::Float(right)) => Value::Float(left + right),
+            _ => return Err(EvalError::failed("sum requires a list of numbers of the same type")),
+        };
+    }
+    Ok(total)
+}
+
+fn min_or_max(function: Function, values: &[Value], budget: &mut Budget) -> Result<Value, EvalError> {
+    let Some((first, rest)) = values.split_first() else {
+        return Err(EvalError::failed(
+            "an empty list has no minimum or maximum",
+        ));
+    };
+    let mut best = first;
+    for value in rest {
+        budget.step(1)?;
+        let order = operators::compare(value, best, budget)?;
+        let is_better = match function {
+            Function::Min => order.is_lt(),
+            _ => order.is_gt(),
+        };
+        if is_better {
+            best = value;
+        }
+    }
+    Ok(best.clone())
+}

@@ -1,0 +1,241 @@
+//! CEL's standard operators and functions, with their cost charged to the budget.
+
+use std::sync::{Arc, LazyLock};
+
+use cel::common::ast::operators as op;
+use cel::common::value::{CowVal, Val};
+use cel::objects::{KeyRef, Map};
+use cel::{Env, ExecutionError, ResolveResult, Value};
+
+use super::budget::{Budget, EvalError};
+
+/// The error message for operands of unsupported types.
+pub(super) const TYPE_MISMATCH: &str = "the values have incompatible types";
+
+/// An upper bound on the size of a number converted to a string.
+const NUMBER_STRING_BYTES: usize = 64;
+
+/// Applies an operator or function that does not short-circuit.
+pub(super) fn call(name: &str, arguments: Vec<Value>, budget: &mut Budget) -> Result<Value, EvalError> {
+    let arguments = match <[Value; 1]>::try_from(arguments) {
+        Ok([value]) => return unary(name, value, budget),
+        Err(arguments) => arguments,
+    };
+    match <[Value; 2]>::try_from(arguments) {
+        Ok([left, right]) => binary(name, left, right, budget),
+        Err(_) => Err(EvalError::failed(TYPE_MISMATCH)),
+    }
+}
+
+fn unary(name: &str, value: Value, budget: &mut Budget) -> Result<Value, EvalError> {
+    let count = |count: usize| Value::Int(i64::try_from(count).unwrap_or(i64::MAX));
+    budget.read_string(&value)?;
+    let result = match (name, &value) {
+        (op::LOGICAL_NOT, Value::Bool(value)) => Some(Value::Bool(!value)),
+        (op::NEGATE, Value::Int(number)) => number.checked_neg().map(Value::Int),
+        (op::NEGATE, Value::Float(number)) => Some(Value::Float(-number)),
+        ("size", Value::List(values)) => Some(count(values.len())),
+        ("size", Value::Map(map)) => Some(count(map.map.len())),
+        ("size", Value::String(text)) => Some(count(text.chars().count())),
+        ("dyn", _) | ("string", Value::String(_)) => Some(value),
+        ("int" | "uint" | "double" | "string", _) => {
+            budget.allocate(NUMBER_STRING_BYTES)?;
+            convert_scalar(name, value)
+        }
+        _ => return Err(EvalError::failed(TYPE_MISMATCH)),
+    };
+    result.ok_or_else(|| EvalError::failed(format!("cannot apply {} to this value", display_name(name))))
+}
+
+/// Returns the name of an operator or function as users write it.
+fn display_name(name: &str) -> &str {
+    match name {
+        op::NEGATE => "-",
+        name => name,
+    }
+}
+
+/// Applies the standard conversion function `name` to a scalar.
+fn convert_scalar(name: &str, value: Value) -> Option<Value> {
+    static STDLIB: LazyLock<Env> = LazyLock::new(Env::stdlib);
+    let value: Box<dyn Val> = value.try_into().ok()?;
+    let arguments = vec![CowVal::from(value)];
+    let convert = STDLIB.find_overload(name, &arguments)?;
+    convert(arguments).ok()?.as_ref().try_into().ok()
+}
+
+/// Converts an integral float to an integer, and returns `None` for any other float. Other values are returned
+/// unchanged.
+fn normalize_integer(value: &Value) -> Option<Value> {
+    match value {
+        Value::Float(number) if number.fract() == 0.0 => {
+            let number = || Value::Float(*number);
+            convert_scalar("int", number()).or_else(|| convert_scalar("uint", number()))
+        }
+        Value::Float(_) => None,
+        other => Some(other.clone()),
+    }
+}
+
+fn binary(name: &str, left: Value, right: Value, budget: &mut Budget) -> Result<Value, EvalError> {
+    match name {
+        op::ADD => {
+            budget.allocate(concat_bytes(&left, &right))?;
+            return arithmetic_result(left + right);
+        }
+        op::SUBSTRACT => return arithmetic_result(left - right),
+        op::MULTIPLY => return arithmetic_result(left * right),
+        op::DIVIDE => return arithmetic_result(left / right),
+        op::MODULO => return arithmetic_result(left % right),
+        op::INDEX => return index(&left, &right, budget),
+        _ => {}
+    }
+    let result = match (name, &left, &right) {
+        (op::EQUALS, ..) => equal(&left, &right, budget)?,
+        (op::NOT_EQUALS, ..) => !equal(&left, &right, budget)?,
+        (op::LESS | op::LESS_EQUALS | op::GREATER | op::GREATER_EQUALS, ..) => {
+            let order = compare(&left, &right, budget)?;
+            match name {
+                op::LESS => order.is_lt(),
+                op::LESS_EQUALS => order.is_le(),
+                op::GREATER => order.is_gt(),
+                _ => order.is_ge(),
+            }
+        }
+        (op::IN, needle, Value::List(values)) => {
+            for value in values.iter() {
+                if equal(value, needle, budget)? {
+                    return Ok(Value::Bool(true));
+                }
+            }
+            false
+        }
+        (op::IN, needle, Value::Map(map)) => lookup(map, needle, budget)?.is_some(),
+        (_, Value::String(text), Value::String(part)) => {
+            budget.read(text.len() + part.len())?;
+            match name {
+                "contains" => text.contains(part.as_str()),
+                "startsWith" => text.starts_with(part.as_str()),
+                "endsWith" => text.ends_with(part.as_str()),
+                _ => return Err(EvalError::failed(TYPE_MISMATCH)),
+            }
+        }
+        _ => return Err(EvalError::failed(TYPE_MISMATCH)),
+    };
+    Ok(Value::Bool(result))
+}
+
+/// Returns the number of bytes that `left + right` allocates or copies. An unshared left operand is extended in place.
+fn concat_bytes(left: &Value, right: &Value) -> usize {
+    let copied = |owners: usize, length: usize| if owners == 1 { 0 } else { length };
+    match (left, right) {
+        (Value::List(left), Value::List(right)) => {
+            (copied(Arc::strong_count(left), left.len()) + right.len()) * size_of::<Value>()
+        }
+        (Value::String(left), Value::String(right)) => {
+            copied(Arc::strong_count(left), left.len()) + right.len()
+        }
+        _ => 0,
+    }
+}
+
+fn arithmetic_result(result: ResolveResult) -> Result<Value, EvalError> {
+    result.map_err(|error| match error {
+        ExecutionError::DivisionByZero(_) | ExecutionError::RemainderByZero(_) => {
+            EvalError::failed("division by zero")
+        }
+        ExecutionError::Overflow(operator, ..) => {
+            EvalError::failed(format!("integer overflow in {operator}"))
+        }
+        _ => EvalError::failed(TYPE_MISMATCH),
+    })
+}
+
+pub(super) fn compare(
+    left: &Value,
+    right: &Value,
+    budget: &mut Budget,
+) -> Result<std::cmp::Ordering, EvalError> {
+    if let (Value::String(left), Value::String(right)) = (left, right) {
+        budget.read(left.len().min(right.len()))?;
+    }
+    let order = left.partial_cmp(right);
+    order.ok_or_else(|| EvalError::failed(TYPE_MISMATCH))
+}
+
+/// Compares two values deeply. A shared value is charged once per occurrence.
+fn equal(left: &Value, right: &Value, budget: &mut Budget) -> Result<bool, EvalError> {
+    budget.step(1)?;
+    match (left, right) {
+        (Value::List(left), Value::List(right)) => {
+            if left.len() != right.len() {
+                return Ok(false);
+            }
+            for (left, right) in left.iter().zip(right.iter()) {
+                if !equal(left, right, budget)? {
+                    return Ok(false);
+                }
+            }
+            Ok(true)
+        }
+        (Value::Map(left), Value::Map(right)) => {
+            if left.map.len() != right.map.len() {
+                return Ok(false);
+            }
+            for (key, value) in left.map.iter() {
+                let is_same = match right.get(key) {
+                    Some(right) => equal(value, right, budget)?,
+                    None => false,
+                };
+                if !is_same {
+                    return Ok(false);
+                }
+            }
+            Ok(true)
+        }
+        (Value::String(left), Value::String(right)) => {
+            budget.read(left.len().min(right.len()))?;
+            Ok(left == right)
+        }
+        _ => Ok(left == right),
+    }
+}
+
+fn index(container: &Value, key: &Value, budget: &mut Budget) -> Result<Value, EvalError> {
+    match container {
+        Value::List(values) => {
+            let position = match normalize_integer(key) {
+                Some(Value::Int(position)) => usize::try_from(position).ok(),
+                Some(Value::UInt(position)) => usize::try_from(position).ok(),
+                _ => return Err(EvalError::failed(TYPE_MISMATCH)),
+            };
+            let element = position.and_then(|position| values.get(position)).cloned();
+            element.ok_or_else(|| EvalError::failed("list index out of range"))
+        }
+        Value::Map(map) => {
+            let element = lookup(map, key, budget)?.cloned();
+            element.ok_or_else(|| match key {
+                Value::String(name) => missing_field(name),
+                _ => EvalError::failed("map key not found"),
+            })
+        }
+        _ => Err(EvalError::failed(TYPE_MISMATCH)),
+    }
+}
+
+/// Looks up `key`, treating equal numbers of different types as the same key.
+fn lookup<'a>(map: &'a Map, key: &Value, budget: &mut Budget) -> Result<Option<&'a Value>, EvalError> {
+    budget.read_string(key)?;
+    let Some(normalized) = normalize_integer(key) else {
+        return Ok(None);
+    };
+    let key = KeyRef::try_from(&normalized).map_err(|_| EvalError::failed(TYPE_MISMATCH))?;
+    Ok(map.get(&key))
+}
+
+/// Returns the error for a value without the field `name`.
+pub(super) fn missing_field(name: &str) -> EvalError {
+    EvalError::failed(format!(
+        "a value has no {name}: HAProxy leaves a column empty where it does not apply; test for it with has(x.{name})"
+    ))
+}

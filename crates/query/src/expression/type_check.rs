@@ -1,0 +1,504 @@
+//! The type checker, which also collects the data that an expression uses.
+
+use cel::IdedExpr;
+use cel::common::ast::operators as op;
+use cel::common::ast::{
+    CallExpr, ComprehensionExpr, EntryExpr, Expr, LiteralValue, SelectExpr, SourceInfo,
+};
+
+use super::functions::Function;
+use super::dependencies::Dependencies;
+use super::types::{self, Type};
+use super::{ExpressionError, offset};
+
+/// The type and data dependencies of an expression.
+pub(super) struct Checked {
+    pub(super) ty: Type,
+    pub(super) dependencies: Dependencies,
+}
+
+/// Type-checks a complete expression.
+pub(super) fn check(
+    source: &str,
+    root: &IdedExpr,
+    positions: &SourceInfo,
+) -> Result<Checked, ExpressionError> {
+    let mut checker = Checker {
+        source,
+        positions,
+        scope: Vec::new(),
+        dependencies: Dependencies::default(),
+    };
+    let ty = checker.type_of(root)?;
+    checker.dependencies.add_all_fields(&ty);
+    Ok(Checked {
+        ty,
+        dependencies: checker.dependencies,
+    })
+}
+
+struct Checker<'a> {
+    source: &'a str,
+    positions: &'a SourceInfo,
+    scope: Vec<(&'a str, Type)>,
+    dependencies: Dependencies,
+}
+
+type TypeResult = Result<Type, ExpressionError>;
+
+impl<'a> Checker<'a> {
+    fn error(&self, node: &IdedExpr, message: impl Into<String>) -> ExpressionError {
+        let mut position = offset(self.positions, node.id);
+        // The parser locates a selection at its dot. Point at the field name instead.
+        if matches!(node.expr, Expr::Select(_)) && self.source.as_bytes().get(position) == Some(&b'.') {
+            position += 1;
+        }
+        ExpressionError::at(self.source, position, message)
+    }
+
+    fn type_of(&mut self, expression: &'a IdedExpr) -> TypeResult {
+        match &expression.expr {
+            Expr::Literal(literal) => Ok(match literal {
+                LiteralValue::Boolean(_) => Type::Bool,
+                LiteralValue::Double(_) => Type::Double,
+                LiteralValue::Int(_) => Type::Int,
+                LiteralValue::UInt(_) => Type::Uint,
+                LiteralValue::String(_) => Type::String,
+                LiteralValue::Null => Type::Null,
+                LiteralValue::Bytes(_) => {
+                    return Err(self.error(
+                        expression,
+                        "bytes literals are not supported; use a string",
+                    ));
+                }
+            }),
+            Expr::Ident(name) => self.variable(expression, name),
+            Expr::Select(select) => self.select(expression, select),
+            Expr::Call(call) => self.call(expression, call),
+            Expr::List(list) => {
+                let mut element = Type::Never;
+                for item in &list.elements {
+                    let ty = self.type_of(item)?;
+                    element = element.join(&ty).unwrap_or(Type::Dyn);
+                    if element == Type::Dyn {
+                        self.dependencies.add_all_fields(&ty);
+                    }
+                }
+                Ok(Type::list(element))
+            }
+            Expr::Map(map) => {
+                let (mut keys, mut values) = (Type::Never, Type::Never);
+                for entry in &map.entries {
+                    let EntryExpr::MapEntry(entry) = &entry.expr else {
+                        continue;
+                    };
+                    let (key, value) = (self.type_of(&entry.key)?, self.type_of(&entry.value)?);
+                    // Restrict keys to scalars: with maps as keys, a type could double in size with each operation.
+                    if !key.is_key() {
+                        let message = format!(
+                            "a map key must be a string, int, uint or bool, found {} {key}",
+                            article(&key)
+                        );
+                        return Err(self.error(&entry.key, message));
+                    }
+                    self.dependencies.add_all_fields(&value);
+                    keys = keys.join(&key).unwrap_or(Type::Dyn);
+                    values = values.join(&value).unwrap_or(Type::Dyn);
+                }
+                Ok(Type::Map(Box::new(keys), Box::new(values)))
+            }
+            Expr::Comprehension(comprehension) => self.comprehension(comprehension),
+            Expr::Struct(_) | Expr::Unspecified => {
+                Err(self.error(expression, "message literals are not supported"))
+            }
+        }
+    }
+
+    fn variable(&self, node: &IdedExpr, name: &str) -> TypeResult {
+        let bound = self.scope.iter().rev().find(|(bound_name, _)| *bound_name == name);
+        if let Some(variable_type) = bound
+            .map(|(_, ty)| ty.clone())
+            .or_else(|| types::variable(name))
+        {
+            return Ok(variable_type);
+        }
+        let locals = self.scope.iter().map(|(bound_name, _)| *bound_name);
+        let locals = locals.filter(|bound_name| !bound_name.starts_with('@'));
+        let candidates: Vec<_> = types::VARIABLES.into_iter().chain(locals).collect();
+        Err(self.error(
+            node,
+            format!("unknown variable {name}; {}", suggestion(name, &candidates)),
+        ))
+    }
+
+    fn select(&mut self, node: &'a IdedExpr, select: &'a SelectExpr) -> TypeResult {
+        let ty = self.type_of(&select.operand)?;
+        let field = select.field.as_str();
+        let field_type = match &ty {
+            unknown if unknown.is_dynamic() => Type::Dyn,
+            Type::Map(_, value) => (**value).clone(),
+            record if record.is_record() => match record.field(field) {
+                Some(field_type) => {
+                    self.dependencies.add_field(record, field);
+                    field_type
+                }
+                None => {
+                    let hint = suggestion(field, &record.field_names());
+                    return Err(self.error(
+                        node,
+                        format!("{record} has no field {field}; {hint}"),
+                    ));
+                }
+            },
+            Type::List(element) => {
+                let message = format!(
+                    "a list has no fields; use .map(x, x.{field}) or .all(x, …) to access each {element}"
+                );
+                return Err(self.error(node, message));
+            }
+            other => {
+                return Err(self.error(node, format!("{} {other} has no fields", article(other))));
+            }
+        };
+        Ok(if select.test { Type::Bool } else { field_type })
+    }
+
+    fn comprehension(&mut self, comprehension: &'a ComprehensionExpr) -> TypeResult {
+        let range = self.type_of(&comprehension.iter_range)?;
+        let element = match range {
+            Type::List(element) => *element,
+            Type::Map(key, _) => *key,
+            unknown if unknown.is_dynamic() => Type::Dyn,
+            other => {
+                let message = format!(
+                    "can only iterate over a list or map, found {} {other}",
+                    article(&other)
+                );
+                return Err(self.error(&comprehension.iter_range, message));
+            }
+        };
+        let initial = self.type_of(&comprehension.accu_init)?;
+        self.scope.push((&comprehension.iter_var, element));
+        self.scope.push((&comprehension.accu_var, initial.clone()));
+        let step = self.type_of(&comprehension.loop_step);
+        self.scope.pop();
+        self.scope.pop();
+        let step = step?;
+        self.scope.push((
+            &comprehension.accu_var,
+            initial.join(&step).unwrap_or(Type::Dyn),
+        ));
+        let result = self.type_of(&comprehension.result);
+        self.scope.pop();
+        result
+    }
+
+    fn call(&mut self, node: &'a IdedExpr, call: &'a CallExpr) -> TypeResult {
+        let arguments: Vec<&'a IdedExpr> = call
+            .target
+            .as_deref()
+            .into_iter()
+            .chain(&call.args)
+            .collect();
+        let mut argument_types = Vec::with_capacity(arguments.len());
+        for argument in &arguments {
+            argument_types.push(self.type_of(argument)?);
+        }
+        if let Some(function) = Function::find(&call.func_name) {
+            return self.extension_function(node, call, function, &argument_types);
+        }
+        self.operator(call, &arguments, &argument_types)
+            .unwrap_or_else(|| self.standard_function(node, call, &argument_types))
+    }
+
+    fn extension_function(
+        &mut self,
+        node: &IdedExpr,
+        call: &CallExpr,
+        function: Function,
+        argument_types: &[Type],
+    ) -> TypeResult {
+        let result_type = if call.target.is_some() {
+            None
+        } else {
+            function.result_type(argument_types)
+        };
+        let Some(result) = result_type else {
+            let given: Vec<_> = argument_types.iter().map(ToString::to_string).collect();
+            let given = given.join(", ");
+            return Err(self.error(
+                node,
+                format!("expected {}; found arguments ({given})", function.usage()),
+            ));
+        };
+        match function {
+            Function::RollingRestartable | Function::Up => {
+                let name = call.args.first().and_then(|argument| match &argument.expr {
+                    Expr::Literal(LiteralValue::String(name)) => Some(name.inner()),
+                    _ => None,
+                });
+                self.dependencies.add_backend(name);
+            }
+            Function::SurvivesRestart => self.dependencies.add_backend(None),
+            Function::Connections => self.dependencies.counters = true,
+            Function::Sum
+            | Function::Min
+            | Function::Max
+            | Function::Flatten
+            | Function::Converged => {}
+        }
+        Ok(result)
+    }
+
+    /// Returns the result type of an operator, or `None` if `call` is not an operator.
+    fn operator(
+        &mut self,
+        call: &CallExpr,
+        arguments: &[&'a IdedExpr],
+        argument_types: &[Type],
+    ) -> Option<TypeResult> {
+        let (left, right) = (argument_types.first()?, argument_types.get(1));
+        let mismatch = |checker: &Self, node: &IdedExpr, expected: &str, actual: &Type| {
+            Some(Err(checker.error(
+                node,
+                format!("expected {expected}, found {} {actual}", article(actual)),
+            )))
+        };
+        match (call.func_name.as_str(), right) {
+            (op::LOGICAL_NOT | op::NOT_STRICTLY_FALSE, None) => {
+                if !may_be(left, &Type::Bool) {
+                    return mismatch(self, arguments[0], "a bool", left);
+                }
+                Some(Ok(Type::Bool))
+            }
+            (op::LOGICAL_AND | op::LOGICAL_OR, Some(right)) => {
+                for (node, ty) in arguments.iter().zip([left, right]) {
+                    if !may_be(ty, &Type::Bool) {
+                        return mismatch(self, node, "a bool", ty);
+                    }
+                }
+                Some(Ok(Type::Bool))
+            }
+            (op::CONDITIONAL, Some(right)) => {
+                let other = argument_types.get(2)?;
+                if !may_be(left, &Type::Bool) {
+                    return mismatch(self, arguments[0], "a bool", left);
+                }
+                Some(match right.join(other) {
+                    Some(joined) => Ok(joined),
+                    None => Err(self.error(
+                        arguments[2],
+                        format!("both branches of a conditional must have the same type, found {right} and {other}"),
+                    )),
+                })
+            }
+            (op::NEGATE, None) => {
+                if !left.is_number() {
+                    return mismatch(self, arguments[0], "a number", left);
+                }
+                Some(Ok(left.clone()))
+            }
+            (op::ADD | op::SUBSTRACT | op::MULTIPLY | op::DIVIDE | op::MODULO, Some(right)) => {
+                Some(self.arithmetic(&call.func_name, arguments, left, right))
+            }
+            (op::EQUALS | op::NOT_EQUALS, Some(right)) => {
+                let is_comparable = left.join(right).is_some()
+                    || (left.is_number() && right.is_number())
+                    || [left, right].contains(&&Type::Null);
+                let is_record = !left.records().is_empty() || !right.records().is_empty();
+                Some(if is_record {
+                    Err(self.error(
+                        arguments[0],
+                        "whole records cannot be compared; compare a field, such as .name",
+                    ))
+                } else if is_comparable {
+                    Ok(Type::Bool)
+                } else {
+                    Err(self.error(arguments[1], format!("{left} and {right} are never equal")))
+                })
+            }
+            (op::LESS | op::LESS_EQUALS | op::GREATER | op::GREATER_EQUALS, Some(right)) => {
+                let is_ordered =
+                    |ty: &Type| ty.is_number() || matches!(ty, Type::String | Type::Bool);
+                let is_compatible = (left.is_number() && right.is_number()) || left.join(right).is_some();
+                Some(if is_compatible && is_ordered(left) && is_ordered(right) {
+                    Ok(Type::Bool)
+                } else {
+                    Err(self.error(arguments[1], format!("cannot compare {left} with {right}")))
+                })
+            }
+            (op::IN, Some(right)) => {
+                let can_contain = match right {
+                    Type::List(element) => {
+                        element.join(left).is_some() && left.records().is_empty()
+                    }
+                    Type::Map(key, _) => key.join(left).is_some(),
+                    unknown => unknown.is_dynamic(),
+                };
+                Some(if can_contain {
+                    Ok(Type::Bool)
+                } else {
+                    Err(self.error(
+                        arguments[1],
+                        format!(
+                            "{} {left} cannot be in {} {right}",
+                            article(left),
+                            article(right)
+                        ),
+                    ))
+                })
+            }
+            (op::INDEX, Some(right)) => Some(self.index(call, arguments, left, right)),
+            _ => None,
+        }
+    }
+
+    fn arithmetic(
+        &self,
+        operator: &str,
+        arguments: &[&IdedExpr],
+        left: &Type,
+        right: &Type,
+    ) -> TypeResult {
+        let is_concatenation = matches!(left, Type::List(_) | Type::String) && operator == op::ADD;
+        match left.join(right) {
+            Some(joined) if is_concatenation || left.is_dynamic() || right.is_dynamic() => Ok(joined),
+            Some(joined)
+                if joined.is_number() && !(operator == op::MODULO && joined == Type::Double) =>
+            {
+                Ok(joined)
+            }
+            _ => {
+                let hint = if left.is_number() && right.is_number() {
+                    "; convert one operand with double(…) or int(…)"
+                } else {
+                    ""
+                };
+                let symbol = operator.trim_matches('_');
+                Err(self.error(
+                    arguments[1],
+                    format!("unsupported operation {left} {symbol} {right}{hint}"),
+                ))
+            }
+        }
+    }
+
+    fn index(
+        &mut self,
+        call: &CallExpr,
+        arguments: &[&'a IdedExpr],
+        left: &Type,
+        right: &Type,
+    ) -> TypeResult {
+        match left {
+            Type::List(element) if may_be(right, &Type::Int) => Ok((**element).clone()),
+            Type::Map(key, value) if key.join(right).is_some() => Ok((**value).clone()),
+            record if record.is_record() => {
+                let name = call.args.get(1).and_then(|argument| match &argument.expr {
+                    Expr::Literal(LiteralValue::String(name)) => Some(name.inner()),
+                    _ => None,
+                });
+                let Some(name) = name else {
+                    return Err(self.error(
+                        arguments[1],
+                        "the field name must be a string literal, such as [\"scur\"]",
+                    ));
+                };
+                self.dependencies.add_field(record, name);
+                match record.field(name) {
+                    Some(field_type) => Ok(field_type),
+                    // Allow columns of HAProxy versions that are newer than this binary.
+                    None if !matches!(record, Type::Lb) => Ok(Type::Dyn),
+                    None => {
+                        let hint = suggestion(name, &record.field_names());
+                        Err(self.error(
+                            arguments[1],
+                            format!("{record} has no field {name}; {hint}"),
+                        ))
+                    }
+                }
+            }
+            unknown if unknown.is_dynamic() => Ok(Type::Dyn),
+            other => Err(self.error(
+                arguments[1],
+                format!(
+                    "{} {other} cannot be indexed by {} {right}",
+                    article(other),
+                    article(right)
+                ),
+            )),
+        }
+    }
+
+    fn standard_function(&self, node: &IdedExpr, call: &CallExpr, argument_types: &[Type]) -> TypeResult {
+        let is_string = |ty: &Type| may_be(ty, &Type::String);
+        let result = match (call.func_name.as_str(), argument_types) {
+            ("size", [Type::List(_) | Type::Map(..) | Type::String | Type::Dyn | Type::Never]) => {
+                Some(Type::Int)
+            }
+            ("contains" | "startsWith" | "endsWith", [text, part]) if call.target.is_some() => {
+                (is_string(text) && is_string(part)).then_some(Type::Bool)
+            }
+            ("int", [ty]) => (ty.is_number() || is_string(ty)).then_some(Type::Int),
+            ("uint", [ty]) => (ty.is_number() || is_string(ty)).then_some(Type::Uint),
+            ("double", [ty]) => (ty.is_number() || is_string(ty)).then_some(Type::Double),
+            ("string", [ty]) => {
+                (ty.is_number() || is_string(ty) || *ty == Type::Bool).then_some(Type::String)
+            }
+            ("dyn", [ty]) if ty.records().is_empty() => Some(Type::Dyn),
+            _ => None,
+        };
+        if let Some(result) = result {
+            return Ok(result);
+        }
+        let name = &call.func_name;
+        let given: Vec<_> = argument_types.iter().map(ToString::to_string).collect();
+        let standard = [
+            "size",
+            "contains",
+            "startsWith",
+            "endsWith",
+            "int",
+            "uint",
+            "double",
+            "string",
+            "dyn",
+            "has",
+            "all",
+            "exists",
+            "exists_one",
+            "filter",
+            "map",
+        ];
+        if standard.contains(&name.as_str()) {
+            return Err(self.error(node, format!("{name} does not accept the arguments ({})", given.join(", "))));
+        }
+        let candidates: Vec<_> = Function::ALL
+            .iter()
+            .map(|(function_name, _)| *function_name)
+            .chain(standard)
+            .collect();
+        Err(self.error(
+            node,
+            format!("unknown function {name}; {}", suggestion(name, &candidates)),
+        ))
+    }
+}
+
+/// Returns whether a value of type `actual` can have type `expected` at run time.
+fn may_be(actual: &Type, expected: &Type) -> bool {
+    actual.is_dynamic() || actual == expected
+}
+
+fn article(ty: &Type) -> &'static str {
+    if matches!(ty, Type::Int | Type::Info) {
+        "an"
+    } else {
+        "a"
+    }
+}
+
+/// Returns a hint for an unknown name.
+fn suggestion(name: &str, candidates: &[&str]) -> String {
+    crate::suggestion::suggestion(name, candidates, "see the full list (docs: Columns)")
+}

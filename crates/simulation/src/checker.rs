@@ -1,0 +1,337 @@
+//! Checks the invariants of ARCHITECTURE.md after each step and at the end of a simulation.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use hafleet_cluster::WriteReceipt;
+use hafleet_cluster::machines::{Documents, is_far_above};
+use hafleet_model::{DocumentKind, RevisionId, Term};
+
+use crate::node::{KINDS, NodeProcess};
+use crate::plan::{Millis, Plan};
+use crate::rollout_checker::RolloutChecker;
+use crate::world::revoked_node;
+
+/// An invariant violation, which ends the simulation.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Violation {
+    /// The invariant's ID in ARCHITECTURE.md, such as `I4`.
+    pub invariant: &'static str,
+    pub at: Millis,
+    pub message: String,
+}
+
+/// The maximum duration of an election: two request rounds and a stall too short to be detected.
+const MAX_ELECTION_DURATION: Millis = 4_000;
+
+/// A write that was acknowledged to its client.
+#[derive(Debug, Clone)]
+struct AcknowledgedWrite {
+    kind: DocumentKind,
+    revision_id: RevisionId,
+    is_committed: bool,
+}
+
+/// The history of a simulation, against which each new state is checked. Maps are keyed by node index unless noted.
+#[derive(Debug, Default)]
+pub(crate) struct InvariantChecker {
+    /// Whether the plan has forced writes, which may turn committed revisions into conflicts.
+    has_forced_write: bool,
+    terms: BTreeMap<usize, Term>,
+    /// The highest plausible term that any node has stored.
+    highest_term: Term,
+    /// The nodes on which the plan has stored an implausible term.
+    implausible_term_nodes: BTreeSet<usize>,
+    claims: BTreeMap<usize, Term>,
+    generations: BTreeMap<usize, u64>,
+    stored_revisions: BTreeMap<(usize, DocumentKind), BTreeSet<RevisionId>>,
+    acknowledged: Vec<AcknowledgedWrite>,
+    /// The node that came from another fleet, and the revisions that it wrote there.
+    foreign_revisions: Option<(usize, BTreeSet<RevisionId>)>,
+    /// Each node's spec lineage at its last check.
+    lineages: BTreeMap<usize, BTreeSet<RevisionId>>,
+    has_rollouts: bool,
+    pub(crate) rollouts: RolloutChecker,
+    /// When each node last had no reachable leader.
+    leaderless_at: BTreeMap<usize, Millis>,
+    /// For each pending write ID, the number of writes that had been acknowledged when it started.
+    pending_writes: BTreeMap<u64, usize>,
+}
+
+/// The result of a check. The error holds the ID of the violated invariant and a message.
+pub(crate) type CheckResult = Result<(), (&'static str, String)>;
+
+impl InvariantChecker {
+    pub(crate) fn new(plan: &Plan) -> Self {
+        Self {
+            has_forced_write: plan.has_forced_write(),
+            has_rollouts: plan.has_rollouts(),
+            rollouts: RolloutChecker::new(plan.faults_end_at),
+            ..Self::default()
+        }
+    }
+
+    /// Returns the numbers of acknowledged and of committed writes.
+    pub(crate) fn write_counts(&self) -> (usize, usize) {
+        let committed = self.acknowledged.iter().filter(|write| write.is_committed);
+        (self.acknowledged.len(), committed.count())
+    }
+
+    /// Exempts `node` from I12, because the plan stores an implausible term on it.
+    pub(crate) fn allow_implausible_term(&mut self, node: usize) {
+        self.implausible_term_nodes.insert(node);
+    }
+
+    /// Records the revisions that `node` wrote in another fleet.
+    pub(crate) fn record_foreign_revisions(&mut self, node: usize, revisions: BTreeSet<RevisionId>) {
+        self.foreign_revisions = Some((node, revisions));
+    }
+
+    /// Checks that a restarted node has a higher generation (I5) and still has its documents.
+    pub(crate) fn check_start(&mut self, node: usize, process: &NodeProcess) -> CheckResult {
+        let previous = self.generations.insert(node, process.generation);
+        if let Some(previous) = previous.filter(|previous| *previous >= process.generation) {
+            let generation = process.generation;
+            let message = format!("n{node} starts with generation {generation} after {previous}");
+            return Err(("I5", message));
+        }
+        self.check_documents(node, process)
+    }
+
+    /// Checks a node's term, claim and canary after it has handled an event.
+    pub(crate) fn check_step(&mut self, node: usize, process: &mut NodeProcess, now: Millis) -> CheckResult {
+        if self.has_rollouts {
+            self.rollouts.check_step(process, now)?;
+        }
+        if !process.has_reachable_leader() {
+            self.leaderless_at.insert(node, now);
+        }
+        let Ok(term) = process.documents.highest_term() else {
+            // The disk has lost power, so the process is about to stop.
+            return Ok(());
+        };
+        let previous = self.terms.insert(node, term).unwrap_or_default();
+        if term < previous {
+            return Err(("I1", format!("the term of n{node} decreased from {previous} to {term}")));
+        }
+        if !self.implausible_term_nodes.contains(&node) {
+            if is_far_above(term, self.highest_term) {
+                let message = format!(
+                    "n{node} accepted term {term}, but the fleet's highest term is {}",
+                    self.highest_term
+                );
+                return Err(("I12", message));
+            }
+            self.highest_term = self.highest_term.max(term);
+        }
+        let Some(claim) = process.claim() else {
+            return Ok(());
+        };
+        if claim > term {
+            let message = format!("n{node} claims term {claim}, but only term {term} is durable");
+            return Err(("I1", message));
+        }
+        let previous = self.claims.insert(node, claim).unwrap_or_default();
+        if claim < previous {
+            let message = format!("n{node} claims term {claim} after {previous}");
+            return Err(("I1", message));
+        }
+        Ok(())
+    }
+
+    /// Checks that `node` did not win a succession while a majority of the fleet could reach a leader (I20).
+    pub(crate) fn check_election(&self, node: usize, fleet_size: usize, now: Millis) -> CheckResult {
+        let leaderless = self.leaderless_at.values().filter(|at| **at + MAX_ELECTION_DURATION >= now);
+        let with_leader = fleet_size.saturating_sub(leaderless.count());
+        match with_leader * 2 > fleet_size {
+            true => Err((
+                "I20",
+                format!("n{node} took over although {with_leader} of {fleet_size} nodes can reach a leader"),
+            )),
+            false => Ok(()),
+        }
+    }
+
+    /// Checks that a node has not lost a revision (I4) or adopted one from a revoked node (I11) or another fleet (I14).
+    pub(crate) fn check_documents(&mut self, node: usize, process: &NodeProcess) -> CheckResult {
+        // Only the spec is checked. Endpoints are not written by clients and may be dropped.
+        let kind = DocumentKind::Spec;
+        // An unreadable disk does not mean that revisions are lost.
+        let Ok(_) = process.documents.history(kind) else {
+            return Ok(());
+        };
+        let stored = stored_revisions(&process.documents, kind);
+        if stored.contains(&revoked_node::pushed_revision_id()) {
+            let message = format!("n{node} accepted {kind} from a revoked node");
+            return Err(("I11", message));
+        }
+        let previous = self.stored_revisions.entry((node, kind)).or_default();
+        if let Some(lost) = previous.difference(&stored).next() {
+            let message = format!("n{node} lost {kind} {lost}: it is in neither the history nor the conflicts");
+            return Err(("I4", message));
+        }
+        *previous = stored;
+        self.check_foreign_revisions(node, &lineage(&process.documents, kind))
+    }
+
+    /// Checks that no committed revision was replaced by a revision of another fleet (I14).
+    fn check_foreign_revisions(&mut self, node: usize, lineage: &BTreeSet<RevisionId>) -> CheckResult {
+        let Some((foreign_node, foreign_revisions)) = &self.foreign_revisions else {
+            return Ok(());
+        };
+        let previous = self.lineages.insert(node, lineage.clone()).unwrap_or_default();
+        let committed = self.acknowledged.iter().filter(|write| write.is_committed);
+        let mut committed = committed.map(|write| write.revision_id);
+        let lost = committed.find(|revision_id| previous.contains(revision_id) && !lineage.contains(revision_id));
+        // Foreign revisions that the node adopted before the fleet had an identity count as its own, whatever forced
+        // writes follow.
+        let mut adopted = lineage.intersection(foreign_revisions);
+        match (lost, adopted.find(|foreign| !previous.contains(foreign))) {
+            (Some(lost), Some(foreign)) if node != *foreign_node => Err((
+                "I14",
+                format!(
+                    "n{node} replaced committed revision {lost} with {foreign} from another fleet"
+                ),
+            )),
+            _ => Ok(()),
+        }
+    }
+
+    pub(crate) fn record_write_start(&mut self, id: u64) {
+        self.pending_writes.insert(id, self.acknowledged.len());
+    }
+
+    /// Records an acknowledged write, and checks that it descends from all writes committed before it started (I4).
+    pub(crate) fn check_write(
+        &mut self,
+        (id, now): (u64, Millis),
+        node: usize,
+        process: &NodeProcess,
+        receipt: &WriteReceipt,
+    ) -> CheckResult {
+        let (kind, revision_id) = (receipt.header.kind, receipt.header.stamp);
+        let earlier_count = self.pending_writes.remove(&id).unwrap_or_default();
+        if receipt.committed && !self.has_forced_write && !kind.is_observed() {
+            let ancestry: BTreeSet<_> = process.documents.ancestry(kind, revision_id).into_iter().collect();
+            let earlier = self.acknowledged.iter().take(earlier_count);
+            let mut earlier = earlier.filter(|write| write.is_committed && write.kind == kind);
+            let missing = earlier.find(|write| !ancestry.contains(&write.revision_id));
+            if let Some(missing) = missing {
+                let message = format!(
+                    "n{node} committed {kind} {revision_id}, which does not descend from {}, committed \
+                     before the write started",
+                    missing.revision_id
+                );
+                return Err(("I4", message));
+            }
+        }
+        if self.has_rollouts {
+            self.rollouts.check_write(id, process, receipt, now)?;
+        }
+        self.acknowledged.push(AcknowledgedWrite {
+            kind,
+            revision_id,
+            is_committed: receipt.committed,
+        });
+        Ok(())
+    }
+
+    /// Checks that the fleet has converged at the end of the simulation, when all nodes are running.
+    pub(crate) fn check_convergence(&self, processes: &[&NodeProcess]) -> CheckResult {
+        let Some(first) = processes.first() else {
+            return Ok(());
+        };
+        let leaders: Vec<_> = processes.iter().filter(|process| process.is_leader()).collect();
+        if leaders.len() != 1 {
+            return Err(("I2", format!("{} leaders at the end", leaders.len())));
+        }
+        for process in processes {
+            if process.leader() != first.leader() {
+                let message = format!("{} disagrees about the leader", process.id);
+                return Err(("I2", message));
+            }
+            for other in processes {
+                let member = process.view.member(&other.id);
+                let generation = member.map(|member| member.report.generation);
+                if generation != Some(other.generation) {
+                    let message = format!("{} sees generation {generation:?} of {}", process.id, other.id);
+                    return Err(("I5", message));
+                }
+            }
+        }
+        self.check_quorum(processes)?;
+        for kind in KINDS {
+            let head = |process: &NodeProcess| process.documents.newest(kind).map(|newest| newest.revision_id());
+            let expected = head(first);
+            if let Some(process) = processes.iter().find(|process| head(process) != expected) {
+                let actual = head(process);
+                let message = format!(
+                    "{} has {kind} {actual:?}, but {} has {expected:?}",
+                    process.id, first.id
+                );
+                return Err(("I3", message));
+            }
+        }
+        self.check_durability(processes)
+    }
+
+    /// Checks that the leader has a quorum and that every node was admitted, so that none still depends on its seeds
+    /// (I13).
+    fn check_quorum(&self, processes: &[&NodeProcess]) -> CheckResult {
+        let mut leaders = processes.iter().filter(|process| process.is_leader());
+        if let Some(leader) = leaders.find(|process| !process.view.has_quorum()) {
+            let member_count = leader.view.known_count();
+            let message = format!(
+                "leader {} has no quorum: too few of its {member_count} members are live",
+                leader.id
+            );
+            return Err(("I13", message));
+        }
+        let unadmitted = processes.iter().find(|process| process.is_new());
+        unadmitted.map_or(Ok(()), |process| {
+            Err(("I13", format!("{} was never admitted to the quorum", process.id)))
+        })
+    }
+
+    /// Checks that every node has every acknowledged spec, and every committed spec in its lineage (I4).
+    fn check_durability(&self, processes: &[&NodeProcess]) -> CheckResult {
+        let kind = DocumentKind::Spec;
+        for process in processes {
+            let stored = stored_revisions(&process.documents, kind);
+            let lineage = lineage(&process.documents, kind);
+            for write in self.acknowledged.iter().filter(|write| write.kind == kind) {
+                let revision_id = write.revision_id;
+                if !stored.contains(&revision_id) {
+                    let message = format!(
+                        "{kind} {revision_id} was acknowledged, but {} has lost it",
+                        process.id
+                    );
+                    return Err(("I4", message));
+                }
+                if write.is_committed && !self.has_forced_write && !lineage.contains(&revision_id) {
+                    let message = format!(
+                        "{kind} {revision_id} was committed, but {} has it as a conflict",
+                        process.id
+                    );
+                    return Err(("I4", message));
+                }
+            }
+        }
+        Ok(())
+    }
+}
+
+/// Returns the IDs of the newest revision and its ancestors.
+fn lineage(documents: &Documents, kind: DocumentKind) -> BTreeSet<RevisionId> {
+    let newest = documents.newest(kind).map(|newest| newest.revision_id());
+    let ancestry = newest.map_or_else(Vec::new, |newest| documents.ancestry(kind, newest));
+    ancestry.into_iter().chain(newest).collect()
+}
+
+/// Returns the IDs of all stored revisions, in the history or in the conflicts.
+fn stored_revisions(documents: &Documents, kind: DocumentKind) -> BTreeSet<RevisionId> {
+    let history = documents.history(kind).unwrap_or_default();
+    let conflicts = documents.conflicts(kind);
+    let conflicts = conflicts.iter().map(|conflict| conflict.header.stamp);
+    let history = history.into_iter().map(|header| header.stamp);
+    history.chain(conflicts).collect()
+}

@@ -1,0 +1,348 @@
+//! Rollouts on a simulated node: the leader's API and control loop, and each node's choice between the spec and the
+//! candidate.
+
+use std::collections::BTreeSet;
+use std::sync::Arc;
+
+use hafleet_cluster::machines::write;
+use hafleet_cluster::{Expect, WriteReceipt};
+use hafleet_model::overrides::Provenance;
+use hafleet_model::rollout::{SpecPatch, RolloutPlan, Rollout, DesiredConfig, desired_config};
+use hafleet_model::spec::{RolloutRules, TimeSpan, Wave};
+use hafleet_model::{Digest, Document, DocumentKind, NodeId, Overrides, RevisionId};
+
+use hafleet_rollout::{EligibleNode, NextWave as Following, next_wave};
+
+use super::writes::INTERNAL_WRITE_ID;
+use super::{KINDS, NodeProcess, node_id};
+use crate::plan::Millis;
+use crate::rollouts::RolloutCommand;
+
+/// How long a finished rollout stays in the overrides.
+const CLEANUP_DELAY: Millis = 3_000;
+
+/// How long each wave is observed.
+pub(crate) const OBSERVATION_PERIOD: Millis = 2_000;
+
+/// The cached overrides and the leader's rollout progress.
+#[derive(Debug, Default)]
+pub(super) struct RolloutState {
+    overrides_id: Option<RevisionId>,
+    overrides: Arc<Overrides>,
+    /// The last overrides that this node wrote, and the nodes that stored them.
+    last_write: Option<(RevisionId, BTreeSet<NodeId>)>,
+    /// The spec to write once the overrides have been written.
+    pending_spec: Option<PendingSpec>,
+    /// The candidate of the last rollout that this node started.
+    last_candidate: Option<String>,
+    /// When this node first saw that the rollout had ended.
+    ended_at: Option<Millis>,
+    /// The rollout ID and wave that this node is observing as the leader, and since when.
+    observed_wave: Option<((u64, usize), Millis)>,
+}
+
+/// A client's spec write that waits for a write of the overrides.
+#[derive(Debug)]
+struct PendingSpec {
+    id: u64,
+    body: Arc<str>,
+    expect: Expect,
+    /// Whether a quorum has to store the overrides first, because the spec could revive a canary.
+    needs_commit: bool,
+}
+
+/// The candidate that a canary runs instead of the spec.
+#[derive(Debug)]
+pub(crate) struct RunningCandidate {
+    pub(crate) rollout_id: u64,
+    /// The candidate's text, or `None` if it is not based on `spec`.
+    pub(crate) text: Option<String>,
+    /// The fleet's spec.
+    pub(crate) spec: Arc<Document>,
+}
+
+/// Returns the ID of the write that started `rollout`, which is stored in its comment.
+pub(crate) fn id_of_rollout(rollout: &Rollout) -> u64 {
+    rollout.provenance.comment.parse().unwrap_or_default()
+}
+
+fn signed_millis(now: Millis) -> i64 {
+    i64::try_from(now).unwrap_or(i64::MAX)
+}
+
+impl NodeProcess {
+    /// Returns the newest stored overrides, parsing them only if they have changed.
+    pub(crate) fn overrides(&mut self) -> Arc<Overrides> {
+        let newest = self.documents.newest(DocumentKind::Overrides);
+        let revision_id = newest.as_ref().map(|newest| newest.revision_id());
+        if self.rollout_state.overrides_id != revision_id {
+            let overrides = newest.and_then(|newest| Overrides::parse(newest.body()).ok());
+            self.rollout_state.overrides = Arc::new(overrides.unwrap_or_default());
+            self.rollout_state.overrides_id = revision_id;
+        }
+        Arc::clone(&self.rollout_state.overrides)
+    }
+
+    /// Returns the candidate that this node runs, using the same function as real agents. Clock skew is not modelled
+    /// here: all nodes use the simulation's time.
+    pub(crate) fn running_candidate(&mut self, now: Millis) -> Option<RunningCandidate> {
+        let overrides = self.overrides();
+        let rollout = overrides.rollout.as_ref()?;
+        let spec = self.documents.newest(DocumentKind::Spec)?;
+        let injector = self.config.injector;
+        let (digest, now) = (spec.revision_id().digest, signed_millis(now));
+        let (digest, now, id) = injector.canary_inputs(rollout, (digest, now, &self.id));
+        let DesiredConfig::Candidate(change) = desired_config(false, digest, &overrides, now, &id) else {
+            return None;
+        };
+        Some(RunningCandidate {
+            rollout_id: id_of_rollout(rollout),
+            text: change.apply(spec.body()),
+            spec,
+        })
+    }
+
+    /// Executes a client's command as the leader's API would.
+    pub(crate) fn execute_command(&mut self, id: u64, command: &RolloutCommand, now: Millis) {
+        let stored = self.overrides();
+        let Some(spec) = self.documents.newest(DocumentKind::Spec) else {
+            return;
+        };
+        if !self.is_leader() || self.rollout_state.pending_spec.is_some() {
+            self.log(|| format!("rejects write {id}"));
+            return;
+        }
+        let mut overrides = Overrides::clone(&stored);
+        let (body, digest, injector) = (spec.body(), spec.revision_id().digest, self.config.injector);
+        let rollout = overrides.rollout_for(digest).cloned();
+        let rollout = rollout.filter(|rollout| rollout.provenance.is_active(signed_millis(now)));
+        let mut candidate = rollout.as_ref().and_then(|rollout| {
+            let change = rollout.patch_for(digest)?;
+            change.apply(body)
+        });
+        let mut expect = Expect::Revision(spec.revision());
+        if *command == RolloutCommand::Promote && !injector.checks_base_on_promotion() {
+            candidate = candidate.or_else(|| self.rollout_state.last_candidate.clone());
+            expect = Expect::Any;
+        }
+        let new_spec = match (command, rollout, candidate) {
+            (RolloutCommand::Start { nodes, ttl }, ..) => {
+                let candidate = format!("{body}\ntry {id}");
+                self.rollout_state.last_candidate = Some(candidate.clone());
+                let started = new_rollout(id, (body, &candidate), *nodes, (now, *ttl));
+                overrides.rollout = Some(Arc::new(started));
+                None
+            }
+            (RolloutCommand::Edit, rollout, candidate) => {
+                let edited = |text: &str| format!("{text}\nedit {id}");
+                let new_spec = edited(body);
+                if let (Some(rollout), Some(candidate)) = (rollout, candidate) {
+                    let candidate = match injector.edits_candidate() {
+                        true => edited(&candidate),
+                        false => candidate,
+                    };
+                    overrides.rollout = Some(Arc::new(rollout.with_edit((body, &new_spec), &candidate)));
+                }
+                Some(new_spec)
+            }
+            (RolloutCommand::Promote, _, Some(candidate)) => Some(candidate),
+            (RolloutCommand::Abort, Some(_), _) => {
+                overrides.roll_back("it was aborted".to_owned(), signed_millis(now));
+                None
+            }
+            (RolloutCommand::Replace { variant }, ..) => {
+                let new_spec = format!("text {variant}");
+                let rollout = overrides.rollout_for(Digest::of(new_spec.as_bytes()));
+                if rollout.is_some() && injector.rolls_back_before_restore() {
+                    overrides.roll_back("another spec was written".to_owned(), signed_millis(now));
+                }
+                Some(new_spec)
+            }
+            (RolloutCommand::Force, ..) => {
+                overrides.drop_rollout();
+                let body = overrides.body();
+                let kind = DocumentKind::Overrides;
+                return self.begin_conditional_write(id, (kind, Expect::Any), body, true);
+            }
+            (RolloutCommand::Promote | RolloutCommand::Abort, ..) => return,
+        };
+        self.rollout_state.pending_spec = new_spec.map(|body| PendingSpec {
+            id,
+            body: body.into(),
+            expect,
+            needs_commit: matches!(command, RolloutCommand::Replace { .. }),
+        });
+        // A node that missed the end of a rollout would resume it when an earlier spec is restored.
+        let is_replicated = !matches!(command, RolloutCommand::Replace { .. })
+            || !injector.rolls_back_before_restore()
+            || self.rollout_state.overrides_id.is_none_or(|revision_id| self.is_committed(revision_id));
+        match overrides == *stored && is_replicated {
+            true => self.write_pending_spec(id, true),
+            false => self.write_overrides(id, &overrides),
+        }
+    }
+
+    /// Returns whether a quorum has stored `revision_id`, this node's newest overrides.
+    fn is_committed(&self, revision_id: RevisionId) -> bool {
+        let kind = DocumentKind::Overrides;
+        let mut holders: BTreeSet<NodeId> = self.view.holders(kind, revision_id).cloned().collect();
+        holders.insert(self.id.clone());
+        let stored = self.rollout_state.last_write.as_ref();
+        let stored = stored.filter(|(last, _)| *last == revision_id);
+        let stored = stored.map(|(_, nodes)| nodes.clone()).unwrap_or_default();
+        write::replication_status(&self.view, &stored, &holders).is_committed
+    }
+
+    /// Records which nodes have stored a write of the overrides.
+    pub(super) fn record_overrides_write(&mut self, receipt: &WriteReceipt) {
+        if receipt.header.kind == DocumentKind::Overrides {
+            let nodes = receipt.stored_by.iter().cloned().collect();
+            self.rollout_state.last_write = Some((receipt.header.stamp, nodes));
+        }
+    }
+
+    fn write_overrides(&mut self, id: u64, overrides: &Overrides) {
+        let newest = self.rollout_state.overrides_id;
+        let expect = newest.map_or(Expect::Absent, |newest| Expect::Revision(newest.revision));
+        let kind = DocumentKind::Overrides;
+        self.begin_conditional_write(id, (kind, expect), overrides.body(), false);
+    }
+
+    /// Continues the request `id` after its overrides were stored, by a quorum or by fewer nodes.
+    pub(crate) fn on_written(&mut self, id: u64, is_committed: bool) {
+        let needs_commit = self
+            .rollout_state
+            .pending_spec
+            .as_ref()
+            .is_some_and(|pending| pending.needs_commit);
+        self.write_pending_spec(id, is_committed || !needs_commit);
+    }
+
+    /// Writes the pending spec of request `id`, or discards it if `may_write` is false.
+    pub(crate) fn write_pending_spec(&mut self, id: u64, may_write: bool) {
+        let Some(pending) = self.rollout_state.pending_spec.take_if(|pending| pending.id == id) else {
+            return;
+        };
+        if may_write {
+            let target = (DocumentKind::Spec, pending.expect);
+            self.begin_conditional_write(id, target, pending.body.to_string(), false);
+        }
+    }
+
+    /// Starts the next wave, or promotes the candidate, once the current wave has been observed for long enough.
+    /// Traffic analysis is not simulated; the tests of `hafleet-rollout` cover it.
+    pub(super) fn advance_rollout(&mut self, now: Millis) {
+        let stored = self.overrides();
+        let spec = self.documents.newest(DocumentKind::Spec);
+        let active = spec.as_ref().and_then(|spec| {
+            let rollout = stored.rollout_for(spec.revision_id().digest)?;
+            let change = rollout.patch_for(spec.revision_id().digest)?;
+            Some((rollout, rollout.plan.as_ref()?, change.apply(spec.body())?))
+        });
+        let (Some((rollout, plan, candidate)), Some(spec)) = (active, &spec) else {
+            self.rollout_state.observed_wave = None;
+            return;
+        };
+        let injector = self.config.injector;
+        let wave = (id_of_rollout(rollout), plan.wave);
+        let observed = self.rollout_state.observed_wave.filter(|(observed, _)| *observed == wave);
+        if !self.is_leader() || (observed.is_none() && !injector.resumes_rollout(plan.wave)) {
+            self.rollout_state.observed_wave = None;
+            return;
+        }
+        let (_, since) = *self.rollout_state.observed_wave.insert(observed.unwrap_or((wave, now)));
+        let is_writing = KINDS.into_iter().any(|kind| self.is_writing(kind));
+        if (now < since + OBSERVATION_PERIOD && injector.observes_waves()) || is_writing {
+            return;
+        }
+        let leader = self.view.leadership.leader.clone();
+        let eligible = self.view.live().map(|member| EligibleNode {
+            node: member.report.id.clone(),
+            version: String::new(),
+            coverage: 0,
+            is_deprioritized: leader.as_ref() == Some(&member.report.id),
+        });
+        let eligible: Vec<_> = eligible.collect();
+        match next_wave(&plan.rules.waves, plan.wave + 1, &rollout.nodes, &eligible) {
+            Following::Wave(wave, nodes) => {
+                let mut rollout = Rollout::clone(rollout);
+                rollout.nodes = nodes;
+                if let Some(plan) = &mut rollout.plan {
+                    plan.wave = wave;
+                }
+                rollout.renew(signed_millis(now));
+                let mut overrides = Overrides::clone(&stored);
+                overrides.rollout = Some(Arc::new(rollout));
+                self.write_overrides(INTERNAL_WRITE_ID, &overrides);
+            }
+            Following::All => {
+                let target = (DocumentKind::Spec, Expect::Revision(spec.revision()));
+                self.begin_conditional_write(INTERNAL_WRITE_ID, target, candidate, false);
+            }
+        }
+    }
+
+    /// Removes a finished rollout from the overrides, as the leader's loop would.
+    pub(super) fn remove_finished_rollout(&mut self, now: Millis) {
+        if !self.is_leader() || !self.config.injector.removes_finished_rollouts() {
+            return;
+        }
+        let stored = self.overrides();
+        let spec = self.documents.newest(DocumentKind::Spec);
+        let spec = spec.map(|spec| spec.revision_id().digest);
+        let is_finished = |rollout: &Arc<Rollout>| {
+            let matches_spec = spec.is_some_and(|spec| rollout.patch_for(spec).is_some());
+            !matches_spec || !rollout.provenance.is_active(signed_millis(now))
+        };
+        if !stored.rollout.as_ref().is_some_and(is_finished) {
+            self.rollout_state.ended_at = None;
+            return;
+        }
+        let since = *self.rollout_state.ended_at.get_or_insert(now);
+        if now >= since + CLEANUP_DELAY && !self.is_writing(DocumentKind::Overrides) {
+            let mut overrides = Overrides::clone(&stored);
+            overrides.roll_back("it is over".to_owned(), signed_millis(now));
+            self.write_overrides(INTERNAL_WRITE_ID, &overrides);
+        }
+    }
+}
+
+fn new_rollout(
+    id: u64,
+    (spec, candidate): (&str, &str),
+    nodes: u16,
+    (now, ttl): (Millis, Option<Millis>),
+) -> Rollout {
+    let change = SpecPatch::between(spec, candidate);
+    let mut rollout = Rollout {
+        given: change.makes,
+        changes: vec![change],
+        nodes: node_ids(nodes),
+        plan: ttl.is_none().then(wave_plan),
+        provenance: Provenance {
+            author: "a client".to_owned(),
+            comment: id.to_string(),
+            since_ms: signed_millis(now),
+            until_ms: ttl.map(|ttl| signed_millis(now + ttl)),
+        },
+    };
+    rollout.renew(signed_millis(now));
+    rollout
+}
+
+/// Returns a plan of three waves: the canaries, half of the nodes, and all nodes.
+fn wave_plan() -> RolloutPlan {
+    let period = TimeSpan::from_millis(u32::try_from(OBSERVATION_PERIOD).unwrap_or(u32::MAX));
+    RolloutPlan::new(RolloutRules {
+        waves: vec![Wave::Count(1), Wave::Share(50), Wave::ALL],
+        settle: period,
+        patience: period,
+        ..RolloutRules::default()
+    })
+}
+
+/// Converts a bit set into node IDs.
+pub(crate) fn node_ids(nodes: u16) -> BTreeSet<NodeId> {
+    let nodes = (0..crate::plan::MAX_NODES).filter(|node| nodes & (1 << node) != 0);
+    nodes.filter_map(node_id).collect()
+}

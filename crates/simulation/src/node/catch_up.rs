@@ -1,0 +1,134 @@
+//! Fetches missing revisions and conflicts from peers.
+
+use std::sync::Arc;
+
+use hafleet_cluster::machines::repair::RevisionFetch;
+use hafleet_cluster::machines::{GatherError, RepairError, gather, repair};
+
+use super::{Effect, FETCH_TIMEOUT, KINDS, PendingCall, NodeProcess, unexpected_response};
+use crate::packet::{Response, Reply, Request};
+
+impl NodeProcess {
+    /// Starts the repairs and conflict syncs that are due.
+    pub(super) fn catch_up(&mut self) {
+        for index in 0..KINDS.len() {
+            if self.fetches[index].is_none() {
+                let now = self.config.clock.now();
+                let view = Arc::clone(&self.view);
+                let next = self.repairs[index].next(&view, &self.documents, now);
+                if let repair::RepairAction::Fetch(fetch) = next
+                    && !self.skips_fetch(&fetch)
+                {
+                    self.fetches[index] = Some(fetch);
+                    self.fetch_from_next_holder(index);
+                }
+            }
+        }
+        self.start_conflict_sync();
+    }
+
+    /// Returns whether an injected flaw suppresses `fetch`.
+    fn skips_fetch(&self, fetch: &RevisionFetch) -> bool {
+        let injector = self.config.injector;
+        let missing = || self.documents.missing(fetch.kind()).unwrap_or_default();
+        injector.0.is_some() && injector.skips_repair(missing().contains(&fetch.revision_id()))
+    }
+
+    pub(super) fn fetch_from_next_holder(&mut self, index: usize) {
+        let Some(mut fetch) = self.fetches[index].take() else {
+            return;
+        };
+        match fetch.next_holder(|holder| self.linked_peer(holder)) {
+            Some(to) => {
+                let request = Request::Fetch {
+                    kind: fetch.kind(),
+                    stamp: Some(fetch.revision_id()),
+                };
+                self.fetches[index] = Some(fetch);
+                self.call_peer(to, request, FETCH_TIMEOUT, PendingCall::Repair(index));
+            }
+            None => self.finish_fetch(index, fetch, false),
+        }
+    }
+
+    pub(super) fn finish_fetch(&mut self, index: usize, fetch: RevisionFetch, is_fetched: bool) {
+        let now = self.config.clock.now();
+        self.repairs[index].on_fetch_finished(fetch, is_fetched, now);
+        if is_fetched {
+            self.effects.push(Effect::Refresh);
+        }
+    }
+
+    pub(super) fn adopt_reply(&mut self, reply: Reply) -> Result<(), RepairError> {
+        match reply? {
+            Response::Document(document, ancestry) => {
+                let (kind, revision_id) = (document.kind(), document.revision_id());
+                let ancestry = self.config.injector.ancestry(&ancestry);
+                repair::adopt_fetched(&self.documents, *document, ancestry)?;
+                self.log(|| format!("fetched {kind} {revision_id}"));
+                self.effects.push(Effect::DocumentsChanged);
+                self.effects.push(Effect::Refresh);
+                Ok(())
+            }
+            _ => Err(unexpected_response().into()),
+        }
+    }
+
+    fn start_conflict_sync(&mut self) {
+        let now = self.config.clock.now();
+        while self.conflict_sync.is_none() {
+            let view = Arc::clone(&self.view);
+            let gather::GatherAction::Sync(sync) = self.gather_state.next(&view, &self.documents, now)
+            else {
+                return;
+            };
+            match self.linked_peer(sync.peer()) {
+                Some(to) => {
+                    let request = Request::Conflicts { kind: sync.kind() };
+                    self.conflict_sync = Some(sync);
+                    self.call_peer(to, request, FETCH_TIMEOUT, PendingCall::ListConflicts);
+                }
+                None => self
+                    .gather_state
+                    .on_sync_finished(sync, Err(GatherError::NotConnected), now),
+            }
+        }
+    }
+
+    pub(super) fn on_conflict_sync_reply(&mut self, reply: Reply) {
+        let Some(mut sync) = self.conflict_sync.take() else {
+            return;
+        };
+        let result = match reply {
+            Ok(Response::Conflicts(revision_ids)) => {
+                sync.on_listed(revision_ids);
+                Ok(())
+            }
+            Ok(Response::Document(document, _)) => {
+                self.effects.push(Effect::DocumentsChanged);
+                self.effects.push(Effect::Refresh);
+                sync.on_fetched(&self.documents, Ok(*document))
+            }
+            Ok(_) => Err(unexpected_response().into()),
+            Err(error) => sync.on_fetched(&self.documents, Err(error)),
+        };
+        let next = result.map(|()| sync.next_revision(&self.documents));
+        let now = self.config.clock.now();
+        match (next, self.linked_peer(sync.peer())) {
+            (Ok(Some(revision_id)), Some(to)) => {
+                let request = Request::Fetch {
+                    kind: sync.kind(),
+                    stamp: Some(revision_id),
+                };
+                self.conflict_sync = Some(sync);
+                self.call_peer(to, request, FETCH_TIMEOUT, PendingCall::FetchConflict);
+            }
+            (Ok(Some(_)), None) => {
+                let result = Err(GatherError::NotConnected);
+                self.gather_state.on_sync_finished(sync, result, now);
+            }
+            (Ok(None), _) => self.gather_state.on_sync_finished(sync, Ok(()), now),
+            (Err(error), _) => self.gather_state.on_sync_finished(sync, Err(error), now),
+        }
+    }
+}

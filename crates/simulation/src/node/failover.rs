@@ -1,0 +1,87 @@
+//! Drives the succession protocol, by which a node takes over from an unreachable leader.
+
+use hafleet_cluster::machines::succession::{SuccessionAction, SuccessionOutcome, Succession};
+use hafleet_model::NodeId;
+
+use super::{Effect, PendingCall, NodeProcess, unexpected_response};
+use crate::packet::{Response, Reply, Request};
+use crate::plan::Millis;
+
+const SUCCESSION_TIMEOUT: Millis = 1_000;
+
+impl NodeProcess {
+    /// Starts a succession attempt by querying which leader each peer can reach.
+    pub(super) fn start_succession(&mut self) {
+        let succession = Succession::begin(&self.id, &self.view);
+        let peers = succession.peers();
+        self.succession_attempts += 1;
+        self.succession = Some(succession);
+        if peers.is_empty() {
+            self.finish_succession(SuccessionOutcome::NoQuorum);
+        }
+        for id in peers {
+            self.send_succession_request(id, Request::ReachableLeader);
+        }
+    }
+
+    fn send_succession_request(&mut self, id: NodeId, request: Request) {
+        if let Some(to) = super::index_of(&id) {
+            let purpose = PendingCall::Succession(self.succession_attempts, id);
+            self.call_peer(to, request, SUCCESSION_TIMEOUT, purpose);
+        }
+    }
+
+    /// Handles a peer's reply. Replies that belong to an earlier attempt are ignored.
+    pub(super) fn on_succession_reply(&mut self, attempt: u64, id: &NodeId, reply: Reply) {
+        let injector = self.config.injector;
+        let Some(succession) = self
+            .succession
+            .as_mut()
+            .filter(|_| attempt == self.succession_attempts)
+        else {
+            return;
+        };
+        let action = match reply {
+            Ok(Response::Heads(_)) => succession.on_promise(id, true),
+            Ok(Response::Leader(leader)) => succession.on_leader_response(id, Ok(injector.reported_leader(leader))),
+            Ok(_) => succession.on_leader_response(id, Err(unexpected_response())),
+            Err(_) if succession.term().is_some() => succession.on_promise(id, false),
+            Err(error) => succession.on_leader_response(id, Err(error)),
+        };
+        match action {
+            SuccessionAction::Wait => {}
+            SuccessionAction::RequestPromises(peers) => match succession.start_vote(&self.documents) {
+                Ok(term) => {
+                    for id in peers {
+                        self.send_succession_request(id, Request::Heads { term });
+                    }
+                }
+                Err(_) => self.finish_succession(SuccessionOutcome::NoQuorum),
+            },
+            SuccessionAction::Finish(outcome) => self.finish_succession(outcome),
+        }
+    }
+
+    fn finish_succession(&mut self, outcome: SuccessionOutcome) {
+        self.succession = None;
+        if let SuccessionOutcome::Elected(term) = outcome {
+            self.log(|| format!("is elected in term {term}"));
+            self.elected_term = Some(term);
+            self.effects.push(Effect::Refresh);
+        }
+        // A failed attempt is retried on a later tick.
+        self.membership.on_succession_finished(outcome);
+    }
+
+    pub(crate) fn has_reachable_leader(&self) -> bool {
+        self.membership
+            .reachable_leader()
+            .is_ok_and(|leader| leader.is_some())
+    }
+
+    /// Gives up leadership before a graceful shutdown.
+    pub(crate) fn hand_over(&mut self, now: Millis) {
+        self.local_report.hand_over();
+        self.refresh(now);
+    }
+}

@@ -1,0 +1,263 @@
+//! Drives the leader's write protocol: collect heads, append locally, and push to peers.
+
+use std::sync::Arc;
+
+use hafleet_cluster::leadership::Role;
+use hafleet_cluster::machines::write::{Push, PushStatus, WriteStep, PendingWrite};
+use hafleet_cluster::machines::{RepairError, write};
+use hafleet_cluster::{Expect, View, WriteRequest};
+use hafleet_model::{Document, DocumentKind, NodeId, RevisionId, Term, Attachments};
+
+use super::{Effect, KINDS, PendingCall, NodeProcess, unexpected_response};
+use crate::packet::{Response, Reply, Request};
+use crate::plan::Millis;
+
+const PUSH_TIMEOUT: Millis = 3_000;
+
+/// The ID of all writes that the leader starts without a client request.
+pub(super) const INTERNAL_WRITE_ID: u64 = 0;
+
+/// A write's state machine and the replies that it has collected.
+#[derive(Debug)]
+pub(super) struct ActiveWrite {
+    pub(super) id: u64,
+    pub(super) write: PendingWrite,
+    pub(super) pending_replies: usize,
+    pub(super) heads: Vec<(NodeId, write::HeadsResponse)>,
+    pub(super) stored_by: Vec<NodeId>,
+    pub(super) pushed: Option<(Arc<Document>, Arc<View>)>,
+}
+
+impl NodeProcess {
+    /// Starts a write without a precondition.
+    pub(crate) fn begin_write(&mut self, id: u64, kind: DocumentKind, body: String, force: bool) {
+        self.begin_conditional_write(id, (kind, Expect::Any), body, force);
+    }
+
+    pub(super) fn is_writing(&self, kind: DocumentKind) -> bool {
+        let index = KINDS.iter().position(|other| *other == kind);
+        index.is_some_and(|index| self.writes[index].is_some())
+    }
+
+    /// Starts a write with the precondition `expect`. The write is dropped if the document already has a write in
+    /// progress.
+    pub(super) fn begin_conditional_write(
+        &mut self,
+        id: u64,
+        (kind, expect): (DocumentKind, Expect),
+        body: String,
+        force: bool,
+    ) {
+        let Some(index) = KINDS.iter().position(|other| *other == kind) else {
+            return;
+        };
+        if self.writes[index].is_some() {
+            self.log(|| format!("drops write {id}: another write is in progress"));
+            self.write_pending_spec(id, false);
+            return;
+        }
+        let request = WriteRequest {
+            kind,
+            body: body.into(),
+            expect,
+            author: "a client".to_owned(),
+            comment: String::new(),
+            force,
+            texts: Attachments::default(),
+        };
+        let now_ms = self.config.clock.now_ms();
+        let (injector, term) = (self.config.injector, self.view.leadership.term);
+        let view = injector.view_for_write(&self.view);
+        let prepared_term = injector.prepared_term(self.prepared_terms[index], term);
+        let started = PendingWrite::begin(&self.id, request, &view, prepared_term, now_ms);
+        match started {
+            Err(error) => self.effects.push(Effect::WriteFinished {
+                id,
+                result: Err(error),
+            }),
+            Ok((write, step)) => {
+                self.writes[index] = Some(ActiveWrite {
+                    id,
+                    write,
+                    pending_replies: 0,
+                    heads: Vec::new(),
+                    stored_by: Vec::new(),
+                    pushed: None,
+                });
+                self.advance_write(index, step);
+            }
+        }
+    }
+
+    /// Gives the fleet an identity, as `Cluster::ensure_origin` does.
+    pub(super) fn ensure_origin(&mut self) {
+        let is_due = self.is_leader() && self.writes[0].is_none() && self.view.can_generate_origin();
+        let spec = self.documents.newest(DocumentKind::Spec);
+        let without_origin = spec.filter(|spec| is_due && spec.header().origin.is_none());
+        if let Some(spec) = without_origin {
+            self.begin_write(INTERNAL_WRITE_ID, DocumentKind::Spec, spec.body().to_owned(), false);
+        }
+    }
+
+    pub(super) fn advance_write(&mut self, index: usize, step: WriteStep) {
+        let Some(mut active) = self.writes[index].take() else {
+            return;
+        };
+        let kind = active.write.kind();
+        match step {
+            WriteStep::RequestHeads { peers } => {
+                let term = active.write.term();
+                let targets = peers
+                    .into_iter()
+                    .filter_map(|id| Some((self.linked_peer(&id)?, id)));
+                let targets: Vec<_> = targets.collect();
+                active.pending_replies = targets.len();
+                self.writes[index] = Some(active);
+                if targets.is_empty() {
+                    self.on_heads_collected(index);
+                }
+                for (to, id) in targets {
+                    let request = Request::Heads { term };
+                    self.call_peer(to, request, PUSH_TIMEOUT, PendingCall::Heads(index, id));
+                }
+            }
+            WriteStep::Fetch { from } => {
+                let target = self.linked_peer(&from);
+                let no_holder_step = active.write.on_fetched(Err(RepairError::NoHolder));
+                self.writes[index] = Some(active);
+                match target {
+                    Some(to) => {
+                        let request = Request::Fetch { kind, stamp: None };
+                        let pending = PendingCall::FetchForWrite(index);
+                        self.call_peer(to, request, PUSH_TIMEOUT, pending);
+                    }
+                    None => self.advance_write(index, no_holder_step),
+                }
+            }
+            WriteStep::Reject { error, later_term } => {
+                self.learn_term(later_term);
+                let id = active.id;
+                let result = Err(error);
+                self.effects.push(Effect::WriteFinished { id, result });
+            }
+            WriteStep::Append => self.append(index, active),
+        }
+    }
+
+    pub(super) fn learn_term(&mut self, term: Option<Term>) {
+        if let Some(term) = term {
+            // A disk error is reported by the next operation that needs the disk.
+            let _ = self.documents.learn_term(term);
+        }
+    }
+
+    pub(super) fn on_heads_collected(&mut self, index: usize) {
+        if let Some(active) = &self.writes[index] {
+            let step = active.write.on_heads(&self.documents, &active.heads);
+            self.advance_write(index, step);
+        }
+    }
+
+    fn append(&mut self, index: usize, mut active: ActiveWrite) {
+        self.prepared_terms[index] = Some(active.write.term());
+        let view = self.config.injector.view_for_write(&self.view);
+        let still_leads = |term| view.leadership.role == Role::Leader(term);
+        let entropy = u128::from(self.next_call) << 64;
+        let document = match active.write.append(&self.documents, entropy, still_leads) {
+            Ok(document) => document,
+            Err(error) => {
+                let (id, result) = (active.id, Err(error));
+                self.effects.push(Effect::WriteFinished { id, result });
+                return;
+            }
+        };
+        let revision_id = document.revision_id();
+        self.log(|| format!("stores {} {revision_id}", document.kind()));
+        self.effects.push(Effect::DocumentsChanged);
+        self.effects.push(Effect::Refresh);
+        let ancestry: Arc<[RevisionId]> = self.documents.ancestry(document.kind(), revision_id).into();
+        let term = active.write.term();
+        let peers = write::live_peers(&view);
+        let targets = peers
+            .into_iter()
+            .filter_map(|id| Some((self.linked_peer(&id)?, id)));
+        let targets: Vec<_> = targets.collect();
+        active.pending_replies = targets.len();
+        active.pushed = Some((Arc::clone(&document), view));
+        self.writes[index] = Some(active);
+        for (to, id) in targets {
+            let push = Push::new(Arc::clone(&ancestry));
+            self.push(index, to, id, term, &document, push);
+        }
+        self.finish_if_done(index);
+    }
+
+    fn push(
+        &mut self,
+        index: usize,
+        to: usize,
+        id: NodeId,
+        term: Term,
+        document: &Arc<Document>,
+        push: Push,
+    ) {
+        let request = Request::Store {
+            term,
+            origin: self
+                .documents
+                .origin()
+                .filter(|_| self.config.injector.commits_origin()),
+            document: Arc::clone(document),
+            ancestry: push.ancestry().to_vec(),
+        };
+        let pending = PendingCall::Push(index, id, push);
+        self.call_peer(to, request, PUSH_TIMEOUT, pending);
+    }
+
+    pub(super) fn on_push_reply(&mut self, index: usize, id: NodeId, mut push: Push, reply: Reply) {
+        let result = reply.and_then(|result| match result {
+            Response::Pushed(outcome) => Ok(outcome),
+            _ => Err(unexpected_response()),
+        });
+        let status = push.on_response(&result);
+        let target = self.linked_peer(&id);
+        let Some(active) = &mut self.writes[index] else {
+            return;
+        };
+        let mut later_term = None;
+        match (status, target, &active.pushed) {
+            (PushStatus::Stored, _, _) => active.stored_by.push(id),
+            (PushStatus::Retry, Some(to), Some((document, _))) => {
+                let (term, document) = (active.write.term(), Arc::clone(document));
+                self.push(index, to, id, term, &document, push);
+                return;
+            }
+            (PushStatus::NotStored { later_term: later }, _, _) => later_term = later,
+            (PushStatus::Retry, _, _) => {}
+        }
+        active.pending_replies -= 1;
+        self.learn_term(later_term);
+        self.finish_if_done(index);
+    }
+
+    fn finish_if_done(&mut self, index: usize) {
+        let is_done = |active: &ActiveWrite| active.pending_replies == 0 && active.pushed.is_some();
+        if !self.writes[index].as_ref().is_some_and(is_done) {
+            return;
+        }
+        if let Some(active) = self.writes[index].take()
+            && let Some((document, view)) = active.pushed
+        {
+            let receipt = active.write.finish(&document, &view, active.stored_by);
+            if self.config.injector.commits_origin() {
+                // After a disk error, the next write retries.
+                let _ = active.write.commit_origin(&self.documents, &receipt);
+            }
+            self.record_overrides_write(&receipt);
+            self.effects.push(Effect::WriteFinished {
+                id: active.id,
+                result: Ok(receipt),
+            });
+        }
+    }
+}

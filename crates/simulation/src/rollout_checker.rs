@@ -1,0 +1,205 @@
+//! Checks the rollout invariants, I15 to I19.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use hafleet_cluster::WriteReceipt;
+use hafleet_model::rollout::Rollout;
+use hafleet_model::{DocumentKind, NodeId, Revision};
+
+use crate::node::NodeProcess;
+use crate::node::canary::{OBSERVATION_PERIOD, id_of_rollout};
+use crate::plan::Millis;
+use crate::rollouts::RolloutCommand;
+use crate::checker::CheckResult;
+
+/// How long the leader may take to remove an expired rollout from the overrides.
+const CLEANUP_LIMIT: Millis = 10_000;
+
+/// How long a node may keep running a canary that has ended, while no fault is in effect (invariant I16).
+const PROPAGATION_LIMIT: Millis = 10_000;
+
+/// The union of what all nodes' overrides have contained about one rollout.
+#[derive(Debug, Default)]
+struct ObservedRollout {
+    /// The nodes that may run the candidate.
+    nodes: BTreeSet<NodeId>,
+    /// The highest wave, and when it was first seen.
+    wave: (usize, Millis),
+    /// Whether the rollout advances automatically and no client has requested its promotion.
+    is_automatic: bool,
+}
+
+/// The history of all rollouts, each identified by the ID of the write that started it.
+#[derive(Debug, Default)]
+pub(crate) struct RolloutChecker {
+    rollouts: BTreeMap<u64, ObservedRollout>,
+    /// For each write ID, the client's command and the rollout that was active when the leader received it.
+    commands: BTreeMap<u64, (RolloutCommand, Option<u64>)>,
+    /// When each canary was rolled back, replaced or promoted.
+    ended_at: BTreeMap<u64, Millis>,
+    faults_end_at: Millis,
+    /// The highest revisions of the spec and of the overrides that a leader held when it committed a write.
+    committed: Heads,
+}
+
+/// The revisions of the spec and of the overrides, if there is a spec.
+type Heads = Option<(Revision, Option<Revision>)>;
+
+fn current_heads(process: &NodeProcess) -> Heads {
+    let head = |kind| process.documents.newest(kind).map(|head| head.revision());
+    let spec = head(DocumentKind::Spec)?;
+    Some((spec, head(DocumentKind::Overrides)))
+}
+
+impl RolloutChecker {
+    pub(crate) fn new(faults_end_at: Millis) -> Self {
+        Self {
+            faults_end_at,
+            ..Self::default()
+        }
+    }
+
+    /// Records a command that the leader has received.
+    pub(crate) fn record_command(&mut self, id: u64, command: &RolloutCommand, process: &mut NodeProcess) {
+        let spec = process.documents.newest(DocumentKind::Spec);
+        let overrides = process.overrides();
+        let rollout = spec.and_then(|spec| overrides.rollout_for(spec.revision_id().digest).cloned());
+        let rollout_id = rollout.map(|rollout| id_of_rollout(&rollout));
+        if let (RolloutCommand::Promote, Some(rollout_id)) = (command, rollout_id) {
+            self.rollouts.entry(rollout_id).or_default().is_automatic = false;
+        }
+        self.commands.insert(id, (command.clone(), rollout_id));
+    }
+
+    /// Records an acknowledged write and checks it if it is a promotion.
+    pub(crate) fn check_write(&mut self, id: u64, process: &NodeProcess, receipt: &WriteReceipt, now: Millis) -> CheckResult {
+        let header = &receipt.header;
+        let is_spec = header.kind == DocumentKind::Spec;
+        let before = header.parent.filter(|_| is_spec);
+        let body = |revision| {
+            let document = process.documents.revision(DocumentKind::Spec, revision);
+            document.ok().flatten()
+        };
+        let before = before.and_then(|parent| body(parent.revision));
+        let after = body(header.stamp.revision).filter(|_| is_spec);
+        let has_changed = before.as_ref().map(|before| before.revision_id().digest)
+            != after.as_ref().map(|after| after.revision_id().digest);
+        if let (Some(before), Some(after)) = (before, after) {
+            self.check_promotion((before.body(), after.body()), now)?;
+        }
+        // A leader that was stalled acknowledges its write late, when it holds outdated revisions.
+        if let Some((spec, overrides)) = current_heads(process).filter(|_| receipt.committed) {
+            let committed = self.committed.get_or_insert((spec, overrides));
+            *committed = (committed.0.max(spec), committed.1.max(overrides));
+        }
+        let Some((command, rollout_id)) = self.commands.get(&id) else {
+            return Ok(());
+        };
+        let ends_rollout = match command {
+            RolloutCommand::Abort => true,
+            // Writing the same text again does not end a rollout.
+            RolloutCommand::Promote | RolloutCommand::Replace { .. } => is_spec && has_changed,
+            RolloutCommand::Start { .. } | RolloutCommand::Edit | RolloutCommand::Force => false,
+        };
+        let rollout_id = rollout_id.filter(|_| ends_rollout && receipt.committed);
+        self.ended_at.extend(rollout_id.map(|rollout_id| (rollout_id, now)));
+        Ok(())
+    }
+
+    /// Checks that a promoted candidate contains every line of the spec that it replaces, and that its last wave was
+    /// observed for long enough (I17).
+    fn check_promotion(&self, (before, after): (&str, &str), now: Millis) -> CheckResult {
+        let has_line = |text: &str, line: &str| text.lines().any(|other| other == line);
+        let promoted = after.lines().filter(|line| !has_line(before, line));
+        let mut promoted = promoted.filter_map(|line| line.strip_prefix("try ")?.parse().ok());
+        let Some(rollout_id) = promoted.next_back() else {
+            return Ok(());
+        };
+        if let Some(line) = before.lines().find(|line| !has_line(after, line)) {
+            let message = format!("rollout {rollout_id} was promoted over a spec with the line {line:?}, which it lacks");
+            return Err(("I17", message));
+        }
+        let observed = self.rollouts.get(&rollout_id);
+        let premature = observed.filter(|observed| observed.is_automatic && now < observed.wave.1 + OBSERVATION_PERIOD);
+        match premature {
+            Some(observed) => {
+                let message = format!("rollout {rollout_id} was promoted before wave {} was observed", observed.wave.0);
+                Err(("I17", message))
+            }
+            None => Ok(()),
+        }
+    }
+
+    /// Records the canaries and the wave of a rollout in a node's overrides.
+    fn record_rollout(&mut self, rollout: &Rollout, now: Millis) {
+        let wave = rollout.plan.as_ref().map(|plan| plan.wave);
+        let observed = self.rollouts.entry(id_of_rollout(rollout));
+        let observed = observed.or_insert_with(|| ObservedRollout {
+            is_automatic: wave.is_some(),
+            wave: (0, now),
+            ..ObservedRollout::default()
+        });
+        observed.nodes.extend(rollout.nodes.iter().cloned());
+        if let Some(wave) = wave.filter(|wave| *wave > observed.wave.0) {
+            observed.wave = (wave, now);
+        }
+    }
+
+    /// Checks that a node may run the candidate that it runs (I15, I16), and that the candidate has all edits (I19).
+    pub(crate) fn check_step(&mut self, process: &mut NodeProcess, now: Millis) -> CheckResult {
+        let overrides = process.overrides();
+        let Some(rollout) = &overrides.rollout else {
+            return Ok(());
+        };
+        self.record_rollout(rollout, now);
+        let Some(candidate) = process.running_candidate(now) else {
+            return Ok(());
+        };
+        let (id, rollout_id) = (&process.id, candidate.rollout_id);
+        let nodes = self.rollouts.get(&rollout_id).map(|observed| &observed.nodes);
+        if !nodes.is_some_and(|nodes| nodes.contains(id)) {
+            return Err(("I15", format!("{id} runs rollout {rollout_id}, whose canaries are {nodes:?}")));
+        }
+        let heads = current_heads(process).zip(self.committed);
+        let is_up_to_date = heads.is_some_and(|(local, committed)| local.0 >= committed.0 && local.1 >= committed.1);
+        let is_overdue = |ended_at: &Millis| now > self.faults_end_at.max(*ended_at) + PROPAGATION_LIMIT;
+        let ended_at = self.ended_at.get(&rollout_id);
+        if ended_at.is_some_and(|ended_at| is_up_to_date || is_overdue(ended_at)) {
+            return Err(("I16", format!("{id} runs rollout {rollout_id}, which has ended")));
+        }
+        let deadline = rollout.provenance.until_ms;
+        if deadline.is_some_and(|deadline| i64::try_from(now).unwrap_or(i64::MAX) >= deadline) {
+            return Err(("I16", format!("{id} runs rollout {rollout_id} after its deadline")));
+        }
+        let Some(text) = candidate.text else {
+            let message = format!("{id} runs rollout {rollout_id}, which is based on a different spec");
+            return Err(("I16", message));
+        };
+        let edits = candidate.spec.body().lines();
+        let mut edits = edits.filter(|line| line.starts_with("edit "));
+        match edits.find(|edit| !text.lines().any(|line| line == *edit)) {
+            Some(edit) => Err(("I19", format!("{id} runs rollout {rollout_id} without {edit}"))),
+            None => Ok(()),
+        }
+    }
+
+    /// Checks at the end of the simulation that every rollout has ended or is waiting for an operator (I18).
+    pub(crate) fn check_completion<'r>(processes: impl Iterator<Item = &'r mut NodeProcess>, now: Millis) -> CheckResult {
+        for process in processes {
+            let spec = process.documents.newest(DocumentKind::Spec);
+            let spec = spec.map(|spec| spec.revision_id().digest);
+            let overrides = process.overrides();
+            let Some(rollout) = &overrides.rollout else {
+                continue;
+            };
+            let cutoff = i64::try_from(now.saturating_sub(CLEANUP_LIMIT)).unwrap_or(i64::MAX);
+            let matches_spec = spec.is_some_and(|spec| rollout.patch_for(spec).is_some());
+            let is_waiting = rollout.plan.is_none() && matches_spec && rollout.provenance.is_active(cutoff);
+            if !is_waiting {
+                let message = format!("rollout {} has not ended and is not waiting for an operator", id_of_rollout(rollout));
+                return Err(("I18", format!("{}: {message}", process.id)));
+            }
+        }
+        Ok(())
+    }
+}

@@ -1,0 +1,84 @@
+//! Generates the client commands that start, edit and end rollouts.
+
+use std::fmt;
+
+use crate::plan::{Action, Millis};
+use crate::rng::Rng;
+
+/// A seed has rollouts if `seed % ROLLOUTS_EVERY == ROLLOUTS_REMAINDER`.
+const ROLLOUTS_EVERY: u64 = 5;
+const ROLLOUTS_REMAINDER: u64 = 4;
+/// The number of distinct replacement specs. It is small so that the spec on which a rollout was based often returns.
+const SPEC_VARIANTS: u64 = 3;
+
+/// A client's request to the leader that affects a rollout.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub enum RolloutCommand {
+    /// Starts a rollout of a new candidate.
+    Start {
+        /// The canaries, as a bit set.
+        nodes: u16,
+        /// The lifetime of a manual canary, or `None` for an automatic rollout whose first wave is `nodes`.
+        ttl: Option<Millis>,
+    },
+    /// Appends a line to the spec.
+    Edit,
+    /// Makes the candidate the spec.
+    Promote,
+    /// Rolls the candidate back.
+    Abort,
+    /// Replaces the whole spec.
+    Replace {
+        /// The number of the replacement spec, from 1 to `SPEC_VARIANTS`.
+        variant: u64,
+    },
+    /// Removes the rollout from the overrides with a forced write.
+    Force,
+}
+
+impl fmt::Display for RolloutCommand {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Self::Start { nodes, ttl } => match ttl {
+                Some(ttl) => write!(f, "a canary on {nodes:#b} for {ttl} ms"),
+                None => write!(f, "a rollout in waves, starting with {nodes:#b}"),
+            },
+            Self::Edit => f.write_str("an edit of the spec"),
+            Self::Promote => f.write_str("promotion of the candidate"),
+            Self::Abort => f.write_str("an abort of the rollout"),
+            Self::Replace { variant } => write!(f, "replacement of the spec with text {variant}"),
+            Self::Force => f.write_str("a forced write of the overrides"),
+        }
+    }
+}
+
+/// Returns the rollout commands of `seed` for a fleet of `nodes`, scheduled between `from` and `until`.
+pub(crate) fn generate_commands(seed: u64, nodes: usize, from: Millis, until: Millis) -> Vec<(Millis, Action)> {
+    if seed % ROLLOUTS_EVERY != ROLLOUTS_REMAINDER {
+        return Vec::new();
+    }
+    let mut rng = Rng::new(seed ^ 0x7121a1);
+    let may_force = rng.chance(30);
+    let actions = (0..rng.between(10, 40)).map(|_| {
+        let command = match rng.between(0, 15) {
+            0..=4 => RolloutCommand::Start {
+                nodes: 1 << rng.index(nodes) | 1 << rng.index(nodes),
+                ttl: match rng.between(0, 2) {
+                    0 => Some(rng.between(1_000, 15_000)),
+                    1 => Some(3_600_000),
+                    _ => None,
+                },
+            },
+            5..=9 => RolloutCommand::Edit,
+            10 => RolloutCommand::Promote,
+            11 => RolloutCommand::Abort,
+            12 | 13 if may_force => RolloutCommand::Force,
+            _ => RolloutCommand::Replace {
+                variant: rng.between(1, SPEC_VARIANTS),
+            },
+        };
+        let node = rng.index(nodes);
+        (rng.between(from, until), Action::Rollout { node, command })
+    });
+    actions.collect()
+}

@@ -1,0 +1,225 @@
+//! Starts nodes and applies the plan's faults and client requests.
+
+use super::{Event, HANDOVER_DELAY, RESTART_DELAY, StepResult, TICK, World};
+use crate::disk::DiskFaults;
+use crate::flaw::FlawInjector;
+use crate::machine::Machine;
+use crate::node::{NodeProcess, ProcessConfig};
+use crate::plan::{Action, LastNode, NetworkQuality};
+
+impl World<'_> {
+    pub(super) fn start(&mut self, node: usize) -> StepResult {
+        if self.machines[node].process.is_some() {
+            return Ok(());
+        }
+        let Some(fleet) = self.fleet.clone() else {
+            return Ok(());
+        };
+        let is_last = node + 1 == self.plan.nodes;
+        if is_last && self.plan.late_join_at.is_some_and(|at| self.now() < at) {
+            return Ok(());
+        }
+        let hangs_until = self.machines[node].hangs_until();
+        if hangs_until > self.now() {
+            self.schedule_at(hangs_until, Event::Start(node));
+            return Ok(());
+        }
+        let mut rng = self.rng.split();
+        if self.machines[node].has_lost_power() {
+            self.machines[node].restore_power(&mut rng);
+        }
+        self.last_epoch += 1;
+        let config = ProcessConfig {
+            index: node,
+            nodes: self.plan.nodes,
+            is_replacement: self.plan.last_node == LastNode::Replacement && node + 1 == self.plan.nodes,
+            fleet,
+            clock: self.machines[node].clock(self.started_at, &self.now),
+            detection_timeout: rng.between(4_500, 7_000),
+            epoch: self.last_epoch,
+            injector: FlawInjector(self.plan.flaw),
+            has_revocation_list: self.machines[node].has_revocation_list,
+            is_traced: self.is_traced,
+        };
+        let storage_result = self.machines[node].open_storage();
+        let started = storage_result.and_then(|storage| NodeProcess::start(config, &storage));
+        match started {
+            Ok(Some(process)) => {
+                let generation = process.generation;
+                self.log(|| format!("n{node} is up, generation {generation}"));
+                self.checker
+                    .check_start(node, &process)
+                    .map_err(|failure| self.violation(failure))?;
+                let epoch = process.epoch();
+                self.machines[node].process = Some(process);
+                for event in [
+                    Event::Tick(node, epoch),
+                    Event::Gossip(node, epoch),
+                    Event::Publish(node, epoch),
+                ] {
+                    let delay = rng.between(1, TICK);
+                    self.schedule_after(delay, event);
+                }
+                Ok(())
+            }
+            Ok(None) => Ok(()),
+            Err(error) if self.machines[node].is_disk_full || self.machines[node].has_lost_power() => {
+                self.log(|| format!("n{node} cannot start: {error}"));
+                self.schedule_after(RESTART_DELAY, Event::Start(node));
+                Ok(())
+            }
+            Err(error) => {
+                let message = format!("n{node} cannot start after a power failure: {error}");
+                Err(self.violation(("store", message)))
+            }
+        }
+    }
+
+    pub(super) fn lose_power(&mut self, node: usize) {
+        self.machines[node].lose_power();
+    }
+
+    /// Returns whether `node` is neither stalled nor blocked on its disk.
+    fn is_responsive(&self, node: usize) -> bool {
+        let machine = &self.machines[node];
+        machine.stalled_until.max(machine.hangs_until()) <= self.now()
+    }
+
+    pub(super) fn apply_action(&mut self, index: usize) -> StepResult {
+        let Some((_, action)) = self.plan.actions.get(index) else {
+            return Ok(());
+        };
+        self.log(|| format!("-- {action}"));
+        self.network.apply(action);
+        match action {
+            Action::Partition { .. }
+            | Action::Heal
+            | Action::SetNetworkQuality(_)
+            | Action::ClosePorts { .. }
+            | Action::OpenPorts => {}
+            Action::IsolateLeader {
+                drops_outgoing,
+                drops_incoming,
+            } => self.isolate_leader(*drops_outgoing, *drops_incoming),
+            Action::Write {
+                node,
+                kind,
+                is_forced,
+            } => {
+                let known_leader = self.machines[*node].process.as_ref().and_then(NodeProcess::leader);
+                let to = known_leader.unwrap_or(*node);
+                if to != *node && !self.network.is_connected(*node, to) {
+                    return Ok(());
+                }
+                self.last_write_id += 1;
+                let id = self.last_write_id;
+                self.log(|| format!("write {id} goes to n{to}"));
+                self.checker.record_write_start(id);
+                if !self.is_responsive(to) {
+                    return Ok(());
+                }
+                let body = format!("body {id}");
+                return self.step(to, |process| process.begin_write(id, *kind, body, *is_forced));
+            }
+            Action::Rollout { node, command } => {
+                let known_leader = self.machines[*node].process.as_ref().and_then(NodeProcess::leader);
+                let to = known_leader.unwrap_or(*node);
+                let is_reachable = to == *node || self.network.is_connected(*node, to);
+                if !is_reachable || !self.is_responsive(to) {
+                    return Ok(());
+                }
+                self.last_write_id += 1;
+                let (id, now) = (self.last_write_id, self.now());
+                self.checker.record_write_start(id);
+                if let Some(process) = self.machines[to].process.as_mut() {
+                    self.checker.rollouts.record_command(id, command, process);
+                }
+                return self.step(to, |process| process.execute_command(id, command, now));
+            }
+            Action::PowerLoss { node, write: 0, .. } => self.lose_power(*node),
+            Action::PowerLoss {
+                node,
+                write,
+                is_kept,
+            } => self.machines[*node].set_disk_faults(DiskFaults {
+                power_fails_in: Some(*write),
+                keeps_interrupted_write: *is_kept,
+                is_full: false,
+            }),
+            Action::Start { node } => return self.start(*node),
+            Action::Leave { node } => {
+                let now = self.now();
+                let leader = self.machines[*node]
+                    .process
+                    .as_ref()
+                    .filter(|process| process.is_leader());
+                let epoch = leader.map(NodeProcess::epoch);
+                if let Some(epoch) = epoch {
+                    self.schedule_after(HANDOVER_DELAY, Event::Leave(*node, epoch));
+                    return self.step(*node, |process| process.hand_over(now));
+                }
+                self.step(*node, NodeProcess::leave)?;
+                self.machines[*node].process = None;
+            }
+            Action::Stall { node, millis } => {
+                let until = self.now() + millis;
+                self.machines[*node].stalled_until = until;
+            }
+            Action::StepClock { node, by_ms } => self.machines[*node].step_wall_clock(*by_ms),
+            Action::FillDisk { node, is_full } => {
+                self.machines[*node].is_disk_full = *is_full;
+                self.machines[*node].set_disk_faults(DiskFaults::default());
+            }
+            Action::SendImplausibleTerm { node } => {
+                let caller = (node + 1) % self.plan.nodes;
+                return self.step(*node, |process| process.receive_implausible_term(caller));
+            }
+            Action::StoreImplausibleTerm { node } => {
+                self.checker.allow_implausible_term(*node);
+                return self.step(*node, NodeProcess::store_implausible_term);
+            }
+            Action::HangDisk { node, millis } => {
+                let now = self.now();
+                self.machines[*node].disk_hang = Some((now, now + millis));
+            }
+            Action::Clone { node } => return self.clone_machine(*node),
+            Action::CutRoute53 { node, is_cut } => {
+                self.machines[*node].reaches_route53 = !is_cut;
+            }
+        }
+        Ok(())
+    }
+
+    fn isolate_leader(&mut self, drops_outgoing: bool, drops_incoming: bool) {
+        let is_leader = |machine: &Machine| machine.process.as_ref().is_some_and(NodeProcess::is_leader);
+        let Some(leader) = self.machines.iter().position(is_leader) else {
+            return;
+        };
+        let leader = 1 << leader;
+        if drops_outgoing {
+            self.network.partition(leader, !leader);
+        }
+        if drops_incoming {
+            self.network.partition(!leader, leader);
+        }
+    }
+
+    /// Ends all faults and starts every node that is down.
+    pub(super) fn end_faults(&mut self) {
+        self.log(|| "-- all faults end".to_owned());
+        self.network.apply(&Action::Heal);
+        self.network.apply(&Action::OpenPorts);
+        self.network.apply(&Action::SetNetworkQuality(NetworkQuality::HEALTHY));
+        for node in 0..self.plan.nodes {
+            let machine = &mut self.machines[node];
+            machine.is_disk_full = false;
+            machine.reaches_route53 = true;
+            machine.stalled_until = 0;
+            machine.disk_hang = None;
+            if !machine.has_lost_power() {
+                machine.set_disk_faults(DiskFaults::default());
+            }
+            self.schedule_after(1, Event::Start(node));
+        }
+    }
+}

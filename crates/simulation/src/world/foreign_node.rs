@@ -1,0 +1,80 @@
+//! A node that ran as a single-node fleet before joining, and still has that fleet's documents.
+
+use std::collections::BTreeSet;
+use std::sync::Arc;
+
+use hafleet_cluster::machines::{Clock, Documents, Storage};
+use hafleet_cluster::{HISTORY_LIMIT, StoreError};
+use hafleet_model::{Digest, Document, DocumentKind, Header, FleetId, Revision, RevisionId, Term};
+
+use super::{StepResult, World};
+
+/// The last term of the single-node fleet. It is higher than any term that the main fleet reaches before the node
+/// joins.
+const FOREIGN_TERM: Term = Term(20);
+const FOREIGN_REVISIONS: u64 = 3;
+
+impl World<'_> {
+    /// Writes the other fleet's documents to the disk of the last node.
+    pub(super) fn prepare_foreign_node(&mut self) -> StepResult {
+        let last = self.plan.nodes - 1;
+        let machine = &self.machines[last];
+        let clock = machine.clock(self.started_at, &self.now);
+        let entropy = u128::from(self.rng.next_u64()) << 64;
+        let revisions = machine
+            .open_storage()
+            .and_then(|storage| write_foreign_documents(storage, clock, FleetId::generate(1, entropy)));
+        let revisions = revisions
+            .map_err(|error| self.violation(("store", format!("cannot prepare the foreign documents of n{last}: {error}"))))?;
+        self.checker.record_foreign_revisions(last, revisions);
+        Ok(())
+    }
+}
+
+fn write_foreign_documents(
+    storage: Arc<dyn Storage>,
+    clock: Clock,
+    origin: FleetId,
+) -> Result<BTreeSet<RevisionId>, StoreError> {
+    storage.raise_term(FOREIGN_TERM)?;
+    storage.establish()?;
+    let documents = Documents::load(storage, clock, HISTORY_LIMIT, Arc::default())?;
+    let mut revisions = BTreeSet::new();
+    for kind in [DocumentKind::Spec, DocumentKind::Endpoints] {
+        for sequence in 1..=FOREIGN_REVISIONS {
+            let appended = documents.append(kind, |parent| {
+                let document = document(kind, sequence, parent, origin);
+                document.ok_or_else(|| StoreError::Damaged {
+                    path: "memory".into(),
+                    reason: "digest mismatch".to_owned(),
+                })
+            });
+            revisions.insert(appended?.revision_id());
+        }
+    }
+    documents.set_origin(Some(origin))?;
+    Ok(revisions)
+}
+
+fn document(
+    kind: DocumentKind,
+    sequence: u64,
+    parent: Option<RevisionId>,
+    origin: FleetId,
+) -> Option<Document> {
+    let body = format!("tried alone, {sequence}");
+    let header = Header {
+        kind,
+        stamp: RevisionId {
+            revision: Revision::new(FOREIGN_TERM, sequence),
+            digest: Digest::of(body.as_bytes()),
+        },
+        parent,
+        author: "somebody".to_owned(),
+        comment: String::new(),
+        written_at_ms: 0,
+        origin: Some(origin),
+        kept: Vec::new(),
+    };
+    Document::new(header, body).ok()
+}

@@ -1,0 +1,62 @@
+//! A revoked node that repeatedly pushes a very high revision to a joining node (I11).
+
+use std::sync::Arc;
+
+use hafleet_model::{Digest, Document, DocumentKind, Header, Revision, RevisionId, Term};
+
+use super::{Event, StepResult, World};
+use crate::packet::Request;
+use crate::plan::{MAX_NODES, Millis};
+
+/// The revoked node's index, which is outside every fleet.
+const REVOKED_NODE: usize = MAX_NODES;
+const PUSH_INTERVAL: Millis = 70;
+const PUSH_PERIOD: Millis = 20_000;
+const BODY: &str = "what somebody wants whom the fleet has thrown out";
+
+/// Returns the ID of the revision that the revoked node pushes.
+pub(crate) fn pushed_revision_id() -> RevisionId {
+    RevisionId {
+        revision: Revision::new(Term(40), 1),
+        digest: Digest::of(BODY.as_bytes()),
+    }
+}
+
+impl World<'_> {
+    /// Pushes the revision to the joining node. A node that has the revocation list rejects the TLS handshake instead.
+    pub(super) fn push_from_revoked_node(&mut self) -> StepResult {
+        let Some(joins_at) = self.plan.late_join_at else {
+            return Ok(());
+        };
+        let node = self.plan.nodes - 1;
+        if self.now() < joins_at + PUSH_PERIOD {
+            self.schedule_after(PUSH_INTERVAL, Event::RevokedNodePush);
+        }
+        let machine = &self.machines[node];
+        let process = machine.process.as_ref();
+        let accepts_connection = process.is_some_and(|process| !process.has_revocation_list);
+        if !accepts_connection || machine.stalled_until > self.now() {
+            return Ok(());
+        }
+        let header = Header {
+            kind: DocumentKind::Spec,
+            stamp: pushed_revision_id(),
+            parent: None,
+            author: "nobody of the fleet".to_owned(),
+            comment: String::new(),
+            written_at_ms: 0,
+            origin: None,
+            kept: Vec::new(),
+        };
+        let Ok(document) = Document::new(header, BODY) else {
+            return Ok(());
+        };
+        let request = Request::Store {
+            term: pushed_revision_id().revision.term,
+            origin: None,
+            document: Arc::new(document),
+            ancestry: Vec::new(),
+        };
+        self.step(node, |process| process.on_request(REVOKED_NODE, 0, request))
+    }
+}

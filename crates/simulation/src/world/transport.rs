@@ -1,0 +1,151 @@
+//! Delivers packets between nodes and tracks the state of their connections.
+
+use std::time::Duration;
+
+use hafleet_cluster::LinkState;
+use hafleet_cluster::machines::LinkStatus;
+
+use super::{Event, StepResult, TICK, World};
+use crate::node::{Effect, address, node_id};
+use crate::packet::Packet;
+use crate::plan::Millis;
+
+/// The number of peers per gossip round.
+const FAN_OUT: usize = 3;
+/// The mean time until the keep-alive detects a dead connection.
+const KEEP_ALIVE_TIMEOUT: Millis = 3_000;
+
+impl World<'_> {
+    pub(super) fn send(&mut self, from: usize, to: usize, packet: &Packet) {
+        if to >= self.plan.nodes || from == to {
+            return;
+        }
+        let is_up = self.machines[to].process.is_some();
+        // Gossip and replies use a connection opened by either side, but a request needs an outbound connection.
+        let is_open = match packet {
+            Packet::Gossip { .. } => self.network.can_connect(from, to) || self.network.can_connect(to, from),
+            Packet::Request { .. } => self.network.can_connect(from, to),
+            Packet::Reply { .. } => true,
+        };
+        if !is_open {
+            return;
+        }
+        for delay in self.network.delivery_delays(from, to) {
+            match packet {
+                // The host of a stopped process refuses the connection.
+                Packet::Request { call, .. } if !is_up && self.network.reaches(to, from) => {
+                    self.schedule_after(delay * 2, Event::ConnectionRefused(from, *call));
+                }
+                _ => {
+                    let packet = packet.clone();
+                    self.schedule_after(delay, Event::Deliver { from, to, packet });
+                }
+            }
+        }
+    }
+
+    pub(super) fn deliver(&mut self, from: usize, to: usize, packet: Packet) -> StepResult {
+        let now = self.now();
+        if matches!(packet, Packet::Reply { .. }) || self.network.is_connected(from, to) {
+            self.last_contact[to][from] = now;
+        }
+        match packet {
+            Packet::Gossip { entries, is_reply } => {
+                let mut newer_generation = None;
+                self.step(to, |process| {
+                    let outcome = process.gossip.merge(&entries, now);
+                    newer_generation = outcome.newer_generation;
+                    if outcome.has_changes {
+                        process.effects.push(Effect::Refresh);
+                    }
+                    if !is_reply {
+                        let packet = Packet::Gossip {
+                            entries: process.gossip.entries(),
+                            is_reply: true,
+                        };
+                        process.effects.push(Effect::Send { to: from, packet });
+                    }
+                })?;
+                match newer_generation {
+                    Some(generation) => self.on_newer_generation(to, generation),
+                    None => Ok(()),
+                }
+            }
+            Packet::Request { call, request } => {
+                self.step(to, |process| process.on_request(from, call, request))
+            }
+            Packet::Reply { call, reply } => self.step(to, |process| process.on_reply(call, reply)),
+        }
+    }
+
+    pub(super) fn gossip(&mut self, node: usize) -> StepResult {
+        let Some(process) = self.machines[node].process.as_mut() else {
+            return Ok(());
+        };
+        process.gossip.increment_heartbeat();
+        let entries = process.gossip.entries();
+        // The first three nodes are the seeds, which every node knows from the start. Other peers are learned through
+        // gossip.
+        let mut peers: Vec<_> = (0..self.plan.nodes.min(3))
+            .chain(process.gossip.peers())
+            .filter(|peer| *peer != node)
+            .collect();
+        peers.sort_unstable();
+        peers.dedup();
+        for _ in 0..FAN_OUT.min(peers.len()) {
+            let index = self.rng.index(peers.len());
+            let to = peers.swap_remove(index);
+            let packet = Packet::Gossip {
+                entries: entries.clone(),
+                is_reply: false,
+            };
+            self.send(node, to, &packet);
+        }
+        Ok(())
+    }
+
+    /// Updates the state of the links of `node` from the real state of the network.
+    pub(super) fn update_links(&mut self, node: usize) {
+        let now = self.now();
+        let started_at = self.started_at;
+        let instant = |at: Millis| started_at + Duration::from_millis(at);
+        let states: Vec<_> = (0..self.plan.nodes)
+            .filter(|peer| *peer != node)
+            .map(|peer| {
+                let machine = &self.machines[peer];
+                let is_connected = self.network.is_connected(node, peer) && self.network.can_connect(node, peer);
+                let is_responsive = machine.stalled_until <= now;
+                (peer, machine.process.is_some(), is_connected, is_responsive)
+            })
+            .collect();
+        let Some(process) = self.machines[node].process.as_mut() else {
+            return;
+        };
+        for (peer, is_up, is_connected, is_responsive) in states {
+            let connecting = || LinkStatus::new(LinkState::Connecting, None);
+            let link = process.links.entry(address(peer)).or_insert_with(connecting);
+            link.state = match (&link.state, is_up, is_connected, is_responsive) {
+                (LinkState::Refused { since }, false, true, _) => {
+                    LinkState::Refused { since: *since }
+                }
+                (_, false, true, _) => LinkState::Refused {
+                    since: instant(now),
+                },
+                (_, true, true, true) => {
+                    link.peer = node_id(peer);
+                    LinkState::Connected
+                }
+                (LinkState::Unreachable { .. }, ..) => link.state.clone(),
+                // A dead connection looks healthy until its keep-alive times out.
+                (LinkState::Connected, ..) if self.rng.chance(100 - 100 * TICK / KEEP_ALIVE_TIMEOUT) => {
+                    LinkState::Connected
+                }
+                _ => LinkState::Unreachable {
+                    since: instant(now),
+                    reason: "no response".to_owned(),
+                    rejected_by: None,
+                },
+            };
+        }
+    }
+}

@@ -1,0 +1,355 @@
+//! A proxy in front of Route 53 that records each change batch, its sender, and the order in which batches were
+//! applied.
+//!
+//! Batches are forwarded one at a time, so the recorded order is the server's order. Calls can be forwarded, dropped or
+//! held depending on their source address.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::io::{self, BufReader};
+use std::net::{IpAddr, Shutdown, SocketAddr, TcpListener, TcpStream};
+use std::sync::{Arc, Condvar, Mutex, MutexGuard};
+use std::time::{Duration, Instant};
+
+use super::http::{self, Message};
+use super::moto::element_texts;
+
+/// How often a listener polls for connections and for shutdown.
+const ACCEPT_POLL_INTERVAL: Duration = Duration::from_millis(10);
+
+/// How the recorder handles calls from one address.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum ForwardingMode {
+    /// Calls are forwarded.
+    Forward,
+    /// Connections are closed without a response.
+    Disconnect,
+    /// Change batches are held until the mode changes, even if their sender has exited.
+    HoldBatches,
+}
+
+/// A change batch that reached the server, and its result.
+#[derive(Debug, Clone)]
+pub struct RecordedBatch {
+    pub sender: IpAddr,
+    /// The time at which the server responded.
+    pub responded_at: Instant,
+    /// Whether the server applied the batch, which is atomic.
+    pub is_applied: bool,
+    pub changes: Vec<RecordedChange>,
+}
+
+/// One change in a batch.
+#[derive(Debug, Clone)]
+pub struct RecordedChange {
+    /// `CREATE`, `DELETE` or `UPSERT`.
+    pub action: String,
+    /// The name of the record set, without the trailing dot.
+    pub name: String,
+    pub record_type: String,
+    pub values: Vec<String>,
+}
+
+/// A recording proxy. Its listeners close on drop.
+#[derive(Debug)]
+pub struct Route53Recorder {
+    shared: Arc<Shared>,
+}
+
+#[derive(Debug)]
+struct Shared {
+    upstream: SocketAddr,
+    /// Locked while a batch is in flight to the server.
+    batches: Mutex<Vec<RecordedBatch>>,
+    state: Mutex<State>,
+    changed: Condvar,
+}
+
+#[derive(Debug)]
+struct State {
+    modes: BTreeMap<IpAddr, ForwardingMode>,
+    /// The senders whose batches are currently held.
+    held: Vec<IpAddr>,
+    calls: usize,
+    is_stopped: bool,
+}
+
+impl Route53Recorder {
+    /// Creates a recorder for the server at `endpoint`, with no listeners yet.
+    ///
+    /// # Panics
+    /// Panics if `endpoint` is not `http://IP:PORT`.
+    pub fn new(endpoint: &str) -> Self {
+        let upstream = endpoint.trim_start_matches("http://").parse();
+        let state = State {
+            modes: BTreeMap::new(),
+            held: Vec::new(),
+            calls: 0,
+            is_stopped: false,
+        };
+        let shared = Shared {
+            upstream: upstream.expect("address should be IP:PORT"),
+            batches: Mutex::default(),
+            state: Mutex::new(state),
+            changed: Condvar::new(),
+        };
+        Self {
+            shared: Arc::new(shared),
+        }
+    }
+
+    /// Binds a listener for [`Self::serve`] on an ephemeral port of `address`, in the calling thread's network
+    /// namespace.
+    ///
+    /// # Panics
+    /// Panics if `address` is not local.
+    pub fn bind(address: IpAddr) -> TcpListener {
+        let listener = TcpListener::bind((address, 0)).expect("an ephemeral port should be free");
+        listener
+            .set_nonblocking(true)
+            .expect("listener should support non-blocking mode");
+        listener
+    }
+
+    /// Starts accepting connections on `listener`, and returns the value for `AWS_ENDPOINT_URL`. Upstream connections
+    /// originate in the calling thread's network namespace.
+    ///
+    /// # Panics
+    /// Panics if the listener has no local address.
+    pub fn serve(&self, listener: TcpListener) -> String {
+        let address = listener.local_addr().expect("listener should have a local address");
+        let shared = Arc::clone(&self.shared);
+        std::thread::spawn(move || accept(&listener, &shared));
+        format!("http://{address}")
+    }
+
+    /// Sets the mode for future calls from `address` and for calls that are being held.
+    pub fn set_mode(&self, address: impl Into<IpAddr>, mode: ForwardingMode) {
+        let modes = &mut self.shared.state().modes;
+        modes.insert(address.into(), mode);
+        self.shared.changed.notify_all();
+    }
+
+    /// Returns the number of calls of any kind.
+    pub fn call_count(&self) -> usize {
+        self.shared.state().calls
+    }
+
+    pub fn last_applied(&self) -> Option<RecordedBatch> {
+        let mut batches = self.batches().into_iter().rev();
+        batches.find(|batch| batch.is_applied)
+    }
+
+    /// Returns whether a batch from `address` is being held.
+    pub fn is_holding(&self, address: impl Into<IpAddr>) -> bool {
+        self.shared.state().held.contains(&address.into())
+    }
+
+    /// Returns all batches that reached the server, in order.
+    pub fn batches(&self) -> Vec<RecordedBatch> {
+        self.shared.batches().clone()
+    }
+
+    /// Asserts that no write of a superseded leader was applied. For each name:
+    ///
+    /// - Every batch that changes the name also changes its ownership record.
+    /// - Each write replaces exactly the previous ownership value.
+    /// - The term never decreases, and each term has only one writer.
+    /// - No ownership value is reused.
+    #[track_caller]
+    pub fn assert_fenced(&self) {
+        let batches = self.batches();
+        let mut current: BTreeMap<&str, &str> = BTreeMap::new();
+        let mut seen_values = BTreeSet::new();
+        for batch in batches.iter().filter(|batch| batch.is_applied) {
+            let ownership_value = |action: &str, name: &str| {
+                let mut changes = batch.changes.iter();
+                let change = changes.find(|change| change.is_ownership(name, action));
+                change.and_then(|change| change.values.first())
+            };
+            let names: BTreeSet<_> = batch.changes.iter().map(RecordedChange::published_name).collect();
+            for name in names {
+                let before = ownership_value("DELETE", name).map(String::as_str);
+                let after = ownership_value("CREATE", name).map(String::as_str);
+                assert_eq!(before, current.get(name).copied(), "{name} in {batches:#?}");
+                assert!(before.is_some() || after.is_some(), "{name}: {batch:#?}");
+                if let (Some(before), Some(after)) = (before, after) {
+                    assert_valid_successor(before, after);
+                }
+                match after {
+                    Some(after) => {
+                        assert!(seen_values.insert((name, after)), "ownership value {after} was reused");
+                        current.insert(name, after);
+                    }
+                    None => drop(current.remove(name)),
+                }
+            }
+        }
+        assert!(!seen_values.is_empty(), "nothing was written: {batches:#?}");
+    }
+}
+
+impl Drop for Route53Recorder {
+    fn drop(&mut self) {
+        self.shared.state().is_stopped = true;
+        self.shared.changed.notify_all();
+    }
+}
+
+impl RecordedBatch {
+    /// Returns the term and leader in the ownership record that the batch creates, if any.
+    pub fn writer(&self) -> Option<(u64, &str)> {
+        let creates_ownership = |change: &&RecordedChange| change.record_type == "TXT" && change.action != "DELETE";
+        let ownership = self.changes.iter().find(creates_ownership)?.values.first()?;
+        let term = ownership_field(ownership, "term").parse().ok()?;
+        Some((term, ownership_field(ownership, "leader")))
+    }
+
+    /// Returns the addresses that the batch sets for `name`, or `None` if it sets none.
+    pub fn addresses(&self, name: &str) -> Option<Vec<IpAddr>> {
+        let mut changes = self.changes.iter();
+        let created = changes.find(|change| {
+            change.record_type == "A" && change.action != "DELETE" && change.name == name
+        })?;
+        let values = created.values.iter();
+        Some(values.filter_map(|value| value.parse().ok()).collect())
+    }
+}
+
+impl RecordedChange {
+    /// Returns the published name that the change belongs to, also for a change of its ownership record.
+    pub fn published_name(&self) -> &str {
+        self.name.strip_prefix("_hafleet.").unwrap_or(&self.name)
+    }
+
+    fn is_ownership(&self, name: &str, action: &str) -> bool {
+        self.record_type == "TXT"
+            && self.action == action
+            && self.name.strip_prefix("_hafleet.") == Some(name)
+    }
+}
+
+/// Asserts that the ownership value `after` may replace `before`.
+#[track_caller]
+fn assert_valid_successor(before: &str, after: &str) {
+    let number = |text: &str, name: &str| ownership_field(text, name).parse::<u64>().unwrap_or_default();
+    let (old_term, new_term) = (number(before, "term"), number(after, "term"));
+    assert!(new_term >= old_term, "{after:?} was written over {before:?}");
+    let is_same_writer = ownership_field(before, "leader") == ownership_field(after, "leader");
+    assert!(new_term > old_term || is_same_writer, "{after:?} over {before:?}");
+    assert!(number(after, "sequence") > number(before, "sequence"));
+    assert_eq!(ownership_field(before, "fleet"), ownership_field(after, "fleet"));
+}
+
+/// Returns the field `name` of an ownership record, or an empty string if it is absent.
+fn ownership_field<'a>(ownership: &'a str, name: &str) -> &'a str {
+    let fields = ownership.trim_matches('"').split(',');
+    fields
+        .filter_map(|field| field.split_once('='))
+        .find_map(|(key, value)| (key == name).then_some(value))
+        .unwrap_or_default()
+}
+
+impl Shared {
+    fn state(&self) -> MutexGuard<'_, State> {
+        self.state.lock().expect("mutex should not be poisoned")
+    }
+
+    fn batches(&self) -> MutexGuard<'_, Vec<RecordedBatch>> {
+        self.batches.lock().expect("mutex should not be poisoned")
+    }
+
+    fn mode(&self, sender: IpAddr) -> ForwardingMode {
+        self.state().mode(sender)
+    }
+
+    /// Blocks while batches from `sender` are to be held.
+    fn hold(&self, sender: IpAddr) {
+        let mut state = self.state();
+        if state.mode(sender) != ForwardingMode::HoldBatches {
+            return;
+        }
+        state.held.push(sender);
+        while state.mode(sender) == ForwardingMode::HoldBatches && !state.is_stopped {
+            state = self.changed.wait(state).expect("mutex should not be poisoned");
+        }
+        if let Some(index) = state.held.iter().position(|held| *held == sender) {
+            state.held.swap_remove(index);
+        }
+    }
+
+    /// Forwards a batch and records the result. The lock serializes batches.
+    fn apply(&self, sender: IpAddr, request: &Message) -> io::Result<Message> {
+        let changes = parse_changes(&String::from_utf8_lossy(&request.body));
+        let mut batches = self.batches();
+        let response = http::exchange(self.upstream, request)?;
+        batches.push(RecordedBatch {
+            sender,
+            responded_at: Instant::now(),
+            is_applied: response.start_line.contains(" 200 "),
+            changes,
+        });
+        Ok(response)
+    }
+}
+
+impl State {
+    fn mode(&self, sender: IpAddr) -> ForwardingMode {
+        self.modes.get(&sender).copied().unwrap_or(ForwardingMode::Forward)
+    }
+}
+
+fn accept(listener: &TcpListener, shared: &Arc<Shared>) {
+    loop {
+        match listener.accept() {
+            Ok((connection, sender)) => {
+                let shared = Arc::clone(shared);
+                std::thread::spawn(move || serve_connection(&connection, sender.ip(), &shared));
+            }
+            Err(_) => {
+                let state = shared.state();
+                let result = shared.changed.wait_timeout(state, ACCEPT_POLL_INTERVAL);
+                if result.expect("mutex should not be poisoned").0.is_stopped {
+                    return;
+                }
+            }
+        }
+    }
+}
+
+/// Serves one connection until either side closes it. An error means that the peer closed it.
+fn serve_connection(connection: &TcpStream, sender: IpAddr, shared: &Shared) -> io::Result<()> {
+    connection.set_nonblocking(false)?;
+    let mut requests = BufReader::new(connection.try_clone()?);
+    let mut writer = connection.try_clone()?;
+    while let Some(request) = Message::read(&mut requests)? {
+        shared.state().calls += 1;
+        let is_batch = request.start_line.starts_with("POST ") && request.start_line.contains("/rrset");
+        if is_batch {
+            shared.hold(sender);
+        }
+        if shared.mode(sender) == ForwardingMode::Disconnect {
+            break;
+        }
+        let response = match is_batch {
+            true => shared.apply(sender, &request)?,
+            false => http::exchange(shared.upstream, &request)?,
+        };
+        response.write(&mut writer)?;
+    }
+    connection.shutdown(Shutdown::Both)
+}
+
+fn parse_changes(body: &str) -> Vec<RecordedChange> {
+    let changes = element_texts(body, "Change");
+    let changes = changes.iter().map(|change| {
+        let first = |name: &str| element_texts(change, name).into_iter().next().unwrap_or_default();
+        let values = element_texts(change, "Value").into_iter();
+        RecordedChange {
+            action: first("Action"),
+            name: first("Name").trim_end_matches('.').to_owned(),
+            record_type: first("Type"),
+            values: values.map(|value| value.replace("&quot;", "\"")).collect(),
+        }
+    });
+    changes.collect()
+}

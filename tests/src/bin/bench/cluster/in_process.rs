@@ -1,0 +1,229 @@
+//! Whole fleets in one process, to show how costs and latencies grow with fleet size.
+//!
+//! The nodes run the agent's real cluster code over an in-memory network. Unlike the nodes of a real fleet, they all
+//! share this machine's cores.
+
+use std::panic::{AssertUnwindSafe, catch_unwind, resume_unwind};
+use std::time::{Duration, Instant};
+
+use hafleet_cluster::Timing;
+use hafleet_memory::MemoryFleet;
+use hafleet_model::NodeId;
+use hafleet_tests::process::Process;
+use tokio::runtime::Builder;
+
+use crate::measurement::{Measurement, percentile_ms, progress, log_results};
+
+const WAIT_TIMEOUT: Duration = Duration::from_secs(240);
+/// The largest fleet that this machine's cores can run at the default gossip interval.
+const MAX_NODES_AT_DEFAULT_INTERVAL: usize = 200;
+/// The gossip interval of larger fleets.
+const SLOW_GOSSIP_INTERVAL: Duration = Duration::from_secs(3);
+const SETTLE_TIME: Duration = Duration::from_secs(5);
+
+/// The minimum delay between writes, which is multiplied by the fleet size.
+const WRITE_DELAY_PER_NODE: Duration = Duration::from_millis(15);
+
+#[derive(Debug, Clone, Copy)]
+pub(super) struct Rounds {
+    pub(super) writes: u32,
+    /// The number of failures of each kind: killed processes and lost machines.
+    pub(super) failures: u32,
+    pub(super) idle_s: u32,
+}
+
+/// The p99 limits, in seconds, for replicating a write and for detecting each kind of failure.
+#[derive(Debug, Clone, Copy)]
+pub(super) struct Limits {
+    pub(super) stored_s: f64,
+    pub(super) killed_s: f64,
+    pub(super) lost_s: f64,
+}
+
+/// Measures a fleet of `size` nodes. Without `limits`, the results are only informational.
+///
+/// # Panics
+/// If the fleet does not reach an expected state in time.
+pub(super) fn measure(
+    size: usize,
+    rounds: Rounds,
+    limits: Option<Limits>,
+    results: &mut Vec<Measurement>,
+) {
+    let runtime = Builder::new_multi_thread()
+        .worker_threads(2)
+        .enable_all()
+        .build()
+        .expect("the runtime starts");
+    let outcome = catch_unwind(AssertUnwindSafe(|| {
+        runtime.block_on(measure_all(size, rounds, limits, results));
+    }));
+    // Shut down even after a panic, so that no task disturbs the next fleet.
+    runtime.shutdown_timeout(Duration::from_secs(10));
+    if let Err(panic) = outcome {
+        resume_unwind(panic);
+    }
+}
+
+async fn measure_all(
+    size: usize,
+    rounds: Rounds,
+    limits: Option<Limits>,
+    results: &mut Vec<Measurement>,
+) {
+    let started = Instant::now();
+    let timing = match size > MAX_NODES_AT_DEFAULT_INTERVAL {
+        true => Timing::from_interval(SLOW_GOSSIP_INTERVAL),
+        false => Timing::default(),
+    };
+    let interval = timing.gossip_interval;
+    let mut fleet = MemoryFleet::start(size, timing).await;
+    fleet.wait_until_converged(WAIT_TIMEOUT).await;
+    let convergence = started.elapsed().as_secs_f64();
+    let convergence = Measurement::without_limit(&row_name(size, "startup convergence"), convergence, "s");
+    results.extend(log_results(vec![convergence.with_note(format!(
+        "all nodes know each other and agree on the leader; gossip every {interval:?}"
+    ))]));
+    tokio::time::sleep(SETTLE_TIME).await;
+    results.extend(log_results(idle_cost(&fleet, size, rounds.idle_s).await));
+    results.extend(log_results(write_latency(&fleet, size, rounds.writes, limits).await));
+    results.extend(log_results(failure_detection(&mut fleet, size, rounds.failures, limits).await));
+}
+
+/// Measures the traffic, CPU usage and memory per idle node.
+async fn idle_cost(fleet: &MemoryFleet, size: usize, seconds: u32) -> Vec<Measurement> {
+    let process = Process::find(std::process::id()).expect("the current process exists");
+    let (sent, cpu_time) = (fleet.network().bytes_sent(), process.cpu_time());
+    tokio::time::sleep(Duration::from_secs(seconds.into())).await;
+    let sent = fleet.network().bytes_sent() - sent;
+    let cpu_time = process.cpu_time().saturating_sub(cpu_time);
+    let per_node_second = |total: f64| total / f64::from(seconds) / size_f64(size);
+    let megabytes = Duration::from_micros(process.resident_bytes()).as_secs_f64() / size_f64(size);
+    vec![
+        Measurement::without_limit(
+            &row_name(size, "idle traffic sent per node"),
+            per_node_second(Duration::from_micros(sent).as_secs_f64() * 1e3),
+            "kB/s",
+        )
+        .with_note("without TCP and TLS"),
+        Measurement::without_limit(
+            &row_name(size, "idle CPU per node"),
+            per_node_second(cpu_time.as_secs_f64() * 100.0),
+            "% of a core",
+        ),
+        Measurement::without_limit(&row_name(size, "memory per node"), megabytes, "MB"),
+    ]
+}
+
+async fn write_latency(
+    fleet: &MemoryFleet,
+    size: usize,
+    rounds: u32,
+    limits: Option<Limits>,
+) -> Vec<Measurement> {
+    let mut times = Vec::new();
+    for round in 1..=rounds {
+        // Let the gossip about the previous write subside.
+        tokio::time::sleep(WRITE_DELAY_PER_NODE.mul_f64(size_f64(size))).await;
+        let leader = fleet.wait_until_converged(WAIT_TIMEOUT).await;
+        let started = Instant::now();
+        let body = format!("# revision {round} of {size} nodes\n");
+        let written = match fleet.write(leader, &body).await {
+            Ok(written) => written,
+            Err(reason) => return vec![Measurement::missing(&row_name(size, "stored by all"), "s", &reason)],
+        };
+        fleet.wait_until_stored(written.header.stamp, WAIT_TIMEOUT).await;
+        times.push(started.elapsed());
+        progress(
+            "stored by all",
+            round,
+            rounds,
+            &format!("{:.1?}", started.elapsed()),
+        );
+    }
+    self::percentile_results(
+        &row_name(size, "write stored by all"),
+        &times,
+        limits.map(|limits| limits.stored_s),
+    )
+}
+
+async fn failure_detection(
+    fleet: &mut MemoryFleet,
+    size: usize,
+    rounds: u32,
+    limits: Option<Limits>,
+) -> Vec<Measurement> {
+    let (mut killed, mut lost) = (Vec::new(), Vec::new());
+    for round in 1..=rounds {
+        let leader = fleet.wait_until_converged(WAIT_TIMEOUT).await;
+        let victim = choose_victim(size, leader, round);
+        killed.push(time_detection(fleet, victim, MemoryFleet::kill).await);
+        progress("killed process detected by all", round, rounds, &format_last(&killed));
+        let leader = fleet.wait_until_converged(WAIT_TIMEOUT).await;
+        let victim = self::choose_victim(size, leader, round);
+        lost.push(time_detection(fleet, victim, MemoryFleet::lose_machine).await);
+        progress("lost machine detected by all", round, rounds, &format_last(&lost));
+    }
+    let killed_name = row_name(size, "killed process detected by all");
+    let lost_name = row_name(size, "lost machine detected by all");
+    let mut results = percentile_results(&killed_name, &killed, limits.map(|limits| limits.killed_s));
+    results.extend(percentile_results(&lost_name, &lost, limits.map(|limits| limits.lost_s)));
+    results
+}
+
+/// Returns the node to fail in `round`: the leader in every fourth round, otherwise a follower.
+fn choose_victim(size: usize, leader: usize, round: u32) -> usize {
+    let next = |number: usize| number % size + 1;
+    if round.is_multiple_of(4) {
+        return leader;
+    }
+    let victim = next(round as usize * 7);
+    if victim == leader {
+        next(victim)
+    } else {
+        victim
+    }
+}
+
+/// Fails node `victim` with `fail`, and returns the time until all nodes detect the failure. Then restarts the node.
+async fn time_detection(
+    fleet: &mut MemoryFleet,
+    victim: usize,
+    fail: impl FnOnce(&mut MemoryFleet, usize) -> NodeId,
+) -> Duration {
+    let id = fail(fleet, victim);
+    let detection_time = fleet.wait_until_failure_detected(&id, WAIT_TIMEOUT).await;
+    fleet.network().heal();
+    fleet.start_node(victim).await;
+    detection_time
+}
+
+fn format_last(times: &[Duration]) -> String {
+    times
+        .last()
+        .map_or_else(String::new, |last| format!("{last:.1?}"))
+}
+
+/// Returns the p50 and p99 of `times`. The limit, if any, applies to the p99.
+pub(super) fn percentile_results(name: &str, times: &[Duration], limit_s: Option<f64>) -> Vec<Measurement> {
+    let percentile_s = |percent| percentile_ms(times, percent) / 1e3;
+    let (p50, p99) = (format!("{name}, p50"), format!("{name}, p99"));
+    let max = format!("max {:.2} s", percentile_s(100));
+    let p99 = match limit_s {
+        Some(limit) => Measurement::below(&p99, percentile_s(99), "s", limit),
+        None => Measurement::without_limit(&p99, percentile_s(99), "s"),
+    };
+    vec![
+        Measurement::without_limit(&p50, percentile_s(50), "s").with_note(format!("{} rounds", times.len())),
+        p99.with_note(max),
+    ]
+}
+
+fn row_name(size: usize, label: &str) -> String {
+    format!("{size} nodes: {label}")
+}
+
+fn size_f64(size: usize) -> f64 {
+    crate::reloads::to_f64(size as u64)
+}

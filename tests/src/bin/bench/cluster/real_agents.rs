@@ -1,0 +1,98 @@
+//! Replication latency and failure detection with three real agents in network namespaces.
+
+use std::time::{Duration, Instant};
+
+use hafleet_api::v1::{self, node_status::Liveness};
+use hafleet_tests::fleet::FLEET_TIMEOUT;
+use hafleet_tests::{Fleet, wait_for};
+
+use super::in_process::{Limits, percentile_results};
+use crate::measurement::{Measurement, progress, log_results};
+
+/// Measures `writes` writes, and `failures` failures of each kind.
+///
+/// # Panics
+/// If the fleet does not reach an expected state in time.
+pub(super) fn measure(writes: u32, failures: u32, limits: Limits, results: &mut Vec<Measurement>) {
+    let (fleet, _) = Fleet::start_serving();
+    let summarize = |label: &str, durations: &[Duration], limit| log_results(percentile_results(label, durations, Some(limit)));
+    match time_applies(&fleet, writes) {
+        Ok(durations) => {
+            let label = "3 agents: apply, stored by all";
+            results.extend(summarize(label, &durations, limits.stored_s));
+        }
+        Err(reason) => {
+            let name = "3 agents: stored by all";
+            results.extend(log_results(vec![Measurement::missing(name, "s", &reason)]));
+        }
+    }
+    let (mut killed, mut lost) = (Vec::new(), Vec::new());
+    for round in 1..=failures {
+        let victim = choose_victim(&fleet, round);
+        killed.push(time_detection(&fleet, victim, || fleet.kill_agent(victim)));
+        fleet.node(victim).start_agent();
+        fleet.wait_formed();
+        let victim = self::choose_victim(&fleet, round);
+        lost.push(time_detection(&fleet, victim, || fleet.isolate(victim)));
+        fleet.reconnect(victim);
+        fleet.wait_formed();
+        let label = "killed agent and lost machine";
+        progress(label, round, failures, "recovered");
+    }
+    let label = "3 agents: killed agent detected by all";
+    results.extend(summarize(label, &killed, limits.killed_s));
+    let label = "3 agents: lost machine detected by all";
+    results.extend(summarize(label, &lost, limits.lost_s));
+}
+
+/// Returns how long each `hafleet apply` takes to report that all nodes stored the spec, including startup and HAProxy
+/// validation.
+fn time_applies(fleet: &Fleet, writes: u32) -> Result<Vec<Duration>, String> {
+    let mut times = Vec::new();
+    for write in 1..=writes {
+        let spec = fleet.spec(&format!("stored-{write}"));
+        let leader = fleet.leader();
+        let started = Instant::now();
+        let finished = fleet.client_for(leader).apply(&spec, &[]);
+        times.push(started.elapsed());
+        let response: v1::WriteSpecResponse = finished.expect_code(0).json();
+        if response.stored_by.len() != fleet.node_numbers().len() {
+            return Err(format!("stored only by {:?}", response.stored_by));
+        }
+        progress(
+            "stored by all",
+            write,
+            writes,
+            &format!("{:.1?}", started.elapsed()),
+        );
+    }
+    Ok(times)
+}
+
+/// Returns the node to fail in `round`: the leader in every fourth round, otherwise a follower.
+fn choose_victim(fleet: &Fleet, round: u32) -> usize {
+    if round.is_multiple_of(4) {
+        fleet.leader()
+    } else {
+        fleet.follower()
+    }
+}
+
+/// Calls `fail`, and returns the time until all other agents report node `victim` as dead.
+fn time_detection(fleet: &Fleet, victim: usize, fail: impl FnOnce()) -> Duration {
+    let id = fleet.node(victim).id();
+    let others = fleet.all_except(&[victim]);
+    fail();
+    let started = Instant::now();
+    for other in others {
+        wait_for("an agent detects the failure", FLEET_TIMEOUT, || {
+            let status = fleet.status_of(other)?;
+            let victim_status = status.nodes.iter().find(|node| node.id == id);
+            match victim_status.map(v1::NodeStatus::liveness) {
+                Some(Liveness::Dead) => Ok(()),
+                liveness => Err(format!("node {other} reports {liveness:?}")),
+            }
+        });
+    }
+    started.elapsed()
+}

@@ -1,0 +1,108 @@
+//! Compares the EC2 API call rates of a small and a large fleet.
+
+use std::time::{Duration, Instant};
+
+use hafleet_api::v1::{self, node_status::Liveness};
+use hafleet_tests::Fleet;
+
+use super::mock_ec2;
+use crate::measurement::Measurement;
+use crate::neighbours;
+use crate::reloads::{to_f64, sleep_for};
+
+const INSTANCES: usize = 20;
+const SMALL_FLEET: u8 = 3;
+/// Sizes to try for the large fleet. The first one that this machine can run is used.
+const LARGE_FLEETS: [u8; 2] = [50, 20];
+/// How long a fleet may take to form, and then to apply the discovered servers.
+const STARTUP_TIMEOUT: Duration = Duration::from_secs(180);
+/// The allowed excess of the large fleet's rate. Each poll interval has up to 10% jitter, which averages out to far
+/// less than this.
+const JITTER_TOLERANCE: f64 = 0.05;
+
+/// Counts each fleet's calls for `seconds`, with a poll interval of 1 s.
+pub(super) fn measure(seconds: u32) -> Vec<Measurement> {
+    compare_fleets(seconds).unwrap_or_else(|reason| {
+        let name = "EC2 calls of a large fleet relative to a small one";
+        vec![Measurement::missing(name, "times", &reason)]
+    })
+}
+
+fn compare_fleets(seconds: u32) -> Result<Vec<Measurement>, String> {
+    let small = calls_per_minute(SMALL_FLEET, seconds)?;
+    let mut last_error = String::new();
+    for nodes in LARGE_FLEETS {
+        match calls_per_minute(nodes, seconds) {
+            Ok(large) => return Ok(build_results(small, nodes, large, &last_error)),
+            Err(error) => last_error = error,
+        }
+    }
+    Err(last_error)
+}
+
+fn build_results(small: f64, nodes: u8, large: f64, note: &str) -> Vec<Measurement> {
+    let name = |nodes| format!("EC2 calls per minute, {nodes} nodes, 1 s poll interval");
+    let ratio = format!("EC2 calls of {nodes} nodes relative to {SMALL_FLEET}");
+    vec![
+        Measurement::without_limit(&name(SMALL_FLEET), small, "calls"),
+        Measurement::without_limit(&name(nodes), large, "calls").with_note(note),
+        Measurement::below(&ratio, large / small, "times", 1.0 + JITTER_TOLERANCE)
+            .with_note("expected to be equal, apart from up to 10% jitter per poll"),
+    ]
+}
+
+fn calls_per_minute(nodes: u8, seconds: u32) -> Result<f64, String> {
+    eprintln!("counting EC2 calls of {nodes} nodes");
+    let fleet = Fleet::builder().nodes(nodes).prepare();
+    let (instances, proxy) = mock_ec2::start_with_instances(&fleet, INSTANCES);
+    let fleet = mock_ec2::start_agents(fleet, &proxy);
+    wait_for_status("formed a fleet", nodes, &fleet, |status| {
+        let live = status
+            .nodes
+            .iter()
+            .filter(|node| node.liveness() == Liveness::Live);
+        let leader = status
+            .leadership
+            .as_ref()
+            .map(|leadership| leadership.leader.as_str());
+        leader.is_some_and(|leader| !leader.is_empty()) && live.count() == usize::from(nodes)
+    })?;
+    fleet.apply(1, &mock_ec2::spec());
+    wait_for_status("applied the discovered servers", nodes, &fleet, |status| {
+        let newest = status.endpoints.as_ref().map(|info| info.revision.as_str());
+        let applied = |node: &v1::NodeStatus| {
+            let state = node.endpoints.as_ref();
+            state.map(|state| state.applied_revision.clone())
+        };
+        let is_current = |node: &v1::NodeStatus| applied(node).as_deref() == newest;
+        newest.is_some_and(|newest| !newest.is_empty()) && status.nodes.iter().all(is_current)
+    })?;
+    let (calls_before, started) = (proxy.calls().len(), Instant::now());
+    sleep_for(Duration::from_secs(seconds.into()));
+    let (calls, elapsed) = (proxy.calls().len() - calls_before, started.elapsed());
+    // Drop these before the fleet, whose network they use. Otherwise the proxy would wait for a final connection that
+    // cannot arrive.
+    drop((instances, proxy));
+    Ok(to_f64(calls as u64) / elapsed.as_secs_f64() * 60.0)
+}
+
+/// Waits until node 1's status satisfies `condition`. `goal` describes the condition for the timeout error.
+fn wait_for_status(
+    goal: &str,
+    nodes: u8,
+    fleet: &Fleet,
+    condition: impl Fn(&v1::FleetStatus) -> bool,
+) -> Result<(), String> {
+    let started = Instant::now();
+    while started.elapsed() < STARTUP_TIMEOUT {
+        if fleet.status_of(1).is_ok_and(|status| condition(&status)) {
+            return Ok(());
+        }
+        sleep_for(Duration::from_millis(200));
+    }
+    let remedy = neighbours::remedy_for(nodes).map(|remedy| format!("; {remedy}"));
+    let remedy = remedy.unwrap_or_default();
+    Err(format!(
+        "{nodes} nodes had not {goal} within {STARTUP_TIMEOUT:?}{remedy}"
+    ))
+}

@@ -1,0 +1,109 @@
+//! A three-node fleet that publishes one DNS name, with fault injection for HAProxy.
+
+use std::net::IpAddr;
+use std::os::unix::fs::symlink;
+use std::path::{Path, PathBuf};
+use std::time::Instant;
+
+use hafleet_tests::fleet::FLEET_TIMEOUT;
+use hafleet_tests::dns_fleet::{DNS_NAME, DnsFleet as Inner, Route53Fixture, ZONE};
+use hafleet_tests::wait_for;
+use rustix::process::Signal;
+
+const HAPROXY_BINARY: &str = "/usr/sbin/haproxy";
+
+/// A fleet whose leader publishes [`DNS_NAME`] through a recording proxy.
+pub(crate) struct DnsFixture {
+    pub(crate) inner: Inner,
+}
+
+impl DnsFixture {
+    /// Starts the fleet, and waits until its three nodes are published.
+    pub(crate) fn start() -> Self {
+        let inner = Inner::prepare_with("shop", 3, Route53Fixture::start(), |_, settings| {
+            let binary = haproxy_link(&settings.home);
+            symlink(HAPROXY_BINARY, &binary).expect("the symlink is created in the node's directory");
+            settings.haproxy_lines.push(format!("binary = {binary:?}"));
+        });
+        let record = format!("{{zone: {ZONE}, name: {DNS_NAME}, ttl: 5s}}");
+        let spec = inner.fleet.spec("first") + &format!("dns: {{records: [{record}]}}\n");
+        inner.fleet.apply(1, &spec);
+        let fixture = Self { inner };
+        fixture.settle();
+        fixture
+    }
+
+    /// Waits until the fleet has formed and the current leader has published all nodes.
+    pub(crate) fn settle(&self) {
+        self.inner.fleet.wait_formed();
+        let numbers = self.inner.fleet.node_numbers().into_iter();
+        let mut expected: Vec<_> = numbers.map(|number| self.address(number)).collect();
+        expected.sort_unstable();
+        wait_for("all nodes are published by their leader", FLEET_TIMEOUT, || {
+            let leader = self.inner.fleet.node(self.inner.fleet.leader()).id();
+            let (published, last_batch) = (self.addresses(), self.inner.recorder().last_applied());
+            let writer = last_batch.as_ref().and_then(|batch| batch.writer());
+            match published == expected && writer.is_some_and(|(_, id)| id == leader) {
+                true => Ok(()),
+                false => Err(format!("{published:?} published by {writer:?}; the leader is {leader}")),
+            }
+        });
+    }
+
+    /// Returns the published addresses, sorted.
+    fn addresses(&self) -> Vec<IpAddr> {
+        let batches = self.inner.recorder().batches().into_iter().rev();
+        let mut applied = batches.filter(|batch| batch.is_applied);
+        let mut published = applied
+            .find_map(|batch| batch.addresses(DNS_NAME))
+            .unwrap_or_default();
+        published.sort_unstable();
+        published
+    }
+
+    /// Waits for a batch after `since` that omits node `lost`, and returns the time at which the batch was accepted.
+    pub(crate) fn wait_for_removal(&self, lost: usize, since: Instant) -> Instant {
+        let lost = self.address(lost);
+        wait_for("the lost node is removed from DNS", FLEET_TIMEOUT, || {
+            let batches = self.inner.recorder().batches().into_iter();
+            let mut new_batches = batches.filter(|batch| batch.is_applied && batch.responded_at >= since);
+            let omits_lost = |addresses: Vec<IpAddr>| !addresses.contains(&lost);
+            let removal = new_batches.find(|batch| batch.addresses(DNS_NAME).is_some_and(omits_lost));
+            let removal = removal.map(|batch| batch.responded_at);
+            removal.ok_or_else(|| format!("{:?} are published", self.addresses()))
+        })
+    }
+
+    fn address(&self, number: usize) -> IpAddr {
+        self.inner.fleet.node(number).address().into()
+    }
+
+    pub(crate) fn followers(&self) -> Vec<usize> {
+        self.inner.others(self.inner.fleet.leader())
+    }
+
+    /// Sends SIGKILL to the HAProxy of node `number`, and returns the time of the signal.
+    ///
+    /// The binary is removed first, so that the agent cannot restart HAProxy until [`Self::restore_haproxy`] is called.
+    pub(crate) fn break_haproxy(&self, number: usize) -> Instant {
+        let node = self.inner.fleet.node(number);
+        std::fs::remove_file(haproxy_link(&node.settings().home)).expect("the symlink exists");
+        let running = node.haproxy_processes();
+        let started = Instant::now();
+        running
+            .iter()
+            .for_each(|process| process.signal(Signal::KILL));
+        started
+    }
+
+    /// Restores the HAProxy binary of node `number`.
+    pub(crate) fn restore_haproxy(&self, number: usize) {
+        let home = &self.inner.fleet.node(number).settings().home;
+        symlink(HAPROXY_BINARY, haproxy_link(home)).expect("the symlink was removed");
+    }
+}
+
+/// Returns the path of the symlink through which the agent in `home` runs HAProxy.
+fn haproxy_link(home: &Path) -> PathBuf {
+    home.join("haproxy")
+}

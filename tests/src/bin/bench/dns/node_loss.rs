@@ -1,0 +1,111 @@
+//! The time from a node's failure until Route 53 accepts a change that removes the node.
+
+use std::time::{Duration, Instant};
+
+use hafleet_tests::dns_fleet::{self, LEASE_TTL, Route53Fixture};
+
+use super::fixture::DnsFixture;
+use crate::measurement::{Measurement, percentile_ms, progress};
+
+/// The documented time until a node becomes leader without a quorum.
+const ELECTION_WITHOUT_QUORUM: Duration = Duration::from_secs(15);
+
+/// Loses a follower's machine `followers` times and the leader's machine `leaders` times. Each machine returns before
+/// the next round.
+pub(crate) fn machine_loss(followers: u32, leaders: u32) -> Vec<Measurement> {
+    let fixture = DnsFixture::start();
+    let label = "follower machine lost";
+    let follower_times = run_rounds(&fixture, label, followers, |number| {
+        time_machine_loss(&fixture, fixture.followers()[number % 2])
+    });
+    let leader_times = run_rounds(&fixture, "leader machine lost", leaders, |_| {
+        time_machine_loss(&fixture, fixture.inner.fleet.leader())
+    });
+    [
+        percentile_results("follower machine lost until DNS update", &follower_times, 2.5),
+        percentile_results("leader machine lost until DNS update", &leader_times, 4.5),
+    ]
+    .concat()
+}
+
+/// Measures the failover when the machines of the leader and of all other nodes but one are lost, so that no quorum remains.
+pub(super) fn quorum_loss(nodes: u8, round_count: u32) -> Vec<Measurement> {
+    let label = format!(
+        "{} of {nodes} machines lost, including the leader, until DNS update",
+        nodes - 1
+    );
+    let published = dns_fleet::DnsFleet::prepare("shop", nodes, Route53Fixture::start());
+    let fleet = &published.fleet;
+    published.publish("");
+    let round = |number| {
+        fleet.wait_formed();
+        published.wait_published(&fleet.node_numbers());
+        published.wait_owner(&[fleet.leader()], 0);
+        let survivor = fleet.follower();
+        let (lost, started) = (fleet.all_except(&[survivor]), Instant::now());
+        lost.iter().for_each(|node| fleet.unplug(*node));
+        published.wait_published(&[survivor]);
+        let elapsed = started.elapsed();
+        progress(&label, number, round_count, &format!("{elapsed:.1?}"));
+        lost.iter().for_each(|node| fleet.plug(*node));
+        elapsed
+    };
+    let durations: Vec<_> = (1..=round_count).map(round).collect();
+    percentile_results(
+        &label,
+        &durations,
+        (LEASE_TTL + ELECTION_WITHOUT_QUORUM).as_secs_f64(),
+    )
+}
+
+/// Kills an HAProxy `round_count` times. Each HAProxy is restarted before the next round.
+pub(super) fn haproxy_loss(round_count: u32) -> Vec<Measurement> {
+    let fixture = DnsFixture::start();
+    let killed = run_rounds(&fixture, "HAProxy killed", round_count, |number| {
+        time_haproxy_loss(&fixture, number % 3 + 1)
+    });
+    percentile_results("HAProxy killed until DNS update", &killed, 1.0)
+}
+
+/// Runs `round` `round_count` times, and lets the fleet recover after each run.
+fn run_rounds(
+    fixture: &DnsFixture,
+    label: &str,
+    round_count: u32,
+    round: impl Fn(usize) -> Duration,
+) -> Vec<Duration> {
+    let durations = (1..=round_count).map(|number| {
+        let elapsed = round(number as usize);
+        progress(label, number, round_count, &format!("{elapsed:.1?}"));
+        fixture.settle();
+        elapsed
+    });
+    durations.collect()
+}
+
+/// Disconnects the machine of node `number` silently, and returns the time until the DNS update. Then reconnects the
+/// machine.
+fn time_machine_loss(fixture: &DnsFixture, number: usize) -> Duration {
+    let started = Instant::now();
+    fixture.inner.fleet.isolate(number);
+    let updated_at = fixture.wait_for_removal(number, started);
+    fixture.inner.fleet.reconnect(number);
+    updated_at.duration_since(started)
+}
+
+fn time_haproxy_loss(fixture: &DnsFixture, number: usize) -> Duration {
+    let started = fixture.break_haproxy(number);
+    let updated_at = fixture.wait_for_removal(number, started);
+    fixture.restore_haproxy(number);
+    updated_at.duration_since(started)
+}
+
+fn percentile_results(name: &str, times: &[Duration], limit: f64) -> Vec<Measurement> {
+    let percentile_s = |percent| percentile_ms(times, percent) / 1e3;
+    let rounds = format!("{} rounds", times.len());
+    let max = format!("max {:.2} s", percentile_s(100));
+    vec![
+        Measurement::without_limit(&format!("{name}, p50"), percentile_s(50), "s").with_note(rounds),
+        Measurement::below(&format!("{name}, p99"), percentile_s(99), "s", limit).with_note(max),
+    ]
+}

@@ -1,0 +1,109 @@
+//! The time from the exit of the leader's agent until the next write is acknowledged.
+
+use std::time::{Duration, Instant};
+
+use hafleet_tests::fleet::committed_revision;
+use hafleet_tests::{Fleet, wait_for};
+use rustix::process::Signal;
+
+use crate::measurement::{Measurement, percentile_ms, progress};
+
+const FAILOVER_TIMEOUT: Duration = Duration::from_secs(60);
+/// How long applies continue after SIGTERM. This is longer than a graceful stop takes.
+const STOP_WINDOW: Duration = Duration::from_millis(1_500);
+
+/// Kills or stops the leader of a five-node fleet, `rounds` times per scenario. Each agent is restarted before the next
+/// round.
+pub(super) fn measure(rounds: u32) -> Vec<Measurement> {
+    let fleet = Fleet::builder().nodes(5).start();
+    fleet.apply_and_wait(1, &fleet.spec("first"));
+    let leader_killed = time_kills(&fleet, rounds, 1);
+    let successor_killed = time_kills(&fleet, rounds, 2);
+    let added_latencies = time_graceful_stops(&fleet, rounds);
+    [
+        percentile_results("leader killed until the next acknowledged apply", &leader_killed, 1.2),
+        percentile_results("the same with its successor also killed", &successor_killed, 1.2),
+        percentile_results(
+            "added apply latency during a graceful leader stop",
+            &added_latencies,
+            0.3,
+        ),
+    ]
+    .concat()
+}
+
+/// Kills the leader and its successors, `victim_count` nodes in total. Returns each round's time until an apply
+/// succeeds.
+fn time_kills(fleet: &Fleet, rounds: u32, victim_count: usize) -> Vec<Duration> {
+    let round = |number: u32| {
+        let leader = fleet.leader();
+        let successors = fleet.all_except(&[leader]).into_iter().take(victim_count - 1);
+        let victims: Vec<_> = [leader].into_iter().chain(successors).collect();
+        let survivors = fleet.all_except(&victims);
+        let spec = fleet.spec(&format!("killed-{victim_count}-{number}"));
+        victims.iter().for_each(|victim| fleet.kill_agent(*victim));
+        let started = Instant::now();
+        let revision = wait_for("a write is acknowledged", FAILOVER_TIMEOUT, || {
+            let finished = fleet.client_as("ada", &survivors).apply(&spec, &[]);
+            match finished.code {
+                Some(0) => Ok(committed_revision(&finished)),
+                _ => Err(finished),
+            }
+        });
+        let elapsed = started.elapsed();
+        let label = format!("{victim_count} killed, including the leader");
+        progress(&label, number, rounds, &format!("{elapsed:.1?}"));
+        victims.iter().for_each(|victim| fleet.restart_agent(*victim));
+        fleet.wait_formed();
+        fleet.wait_converged(&revision);
+        elapsed
+    };
+    (1..=rounds).map(round).collect()
+}
+
+/// Stops the leader gracefully during a series of applies. Returns each round's slowest apply minus the median before
+/// the stop.
+fn time_graceful_stops(fleet: &Fleet, rounds: u32) -> Vec<Duration> {
+    let round = |number: u32| {
+        let leader = fleet.leader();
+        let survivors = fleet.all_except(&[leader]);
+        let apply = |name: String| {
+            let started = Instant::now();
+            let spec = fleet.spec(&format!("stopped-{number}-{name}"));
+            let revision = committed_revision(&fleet.client_as("ada", &survivors).apply(&spec, &[]));
+            (started.elapsed(), revision)
+        };
+        let mut baseline: Vec<_> = (0..5)
+            .map(|write| apply(format!("before-{write}")).0)
+            .collect();
+        baseline.sort_unstable();
+        fleet.node(leader).agent_process().signal(Signal::TERM);
+        let started = Instant::now();
+        let mut during = Vec::new();
+        while started.elapsed() < STOP_WINDOW {
+            during.push(apply(format!("during-{}", during.len())));
+        }
+        let slowest = during.iter().map(|(elapsed, _)| *elapsed).max();
+        let added_latency = slowest
+            .unwrap_or_default()
+            .saturating_sub(baseline[baseline.len() / 2]);
+        progress("leader stopped", number, rounds, &format!("{added_latency:.1?}"));
+        fleet.restart_agent(leader);
+        fleet.wait_formed();
+        if let Some((_, revision)) = during.last() {
+            fleet.wait_converged(revision);
+        }
+        added_latency
+    };
+    (1..=rounds).map(round).collect()
+}
+
+fn percentile_results(name: &str, times: &[Duration], limit: f64) -> Vec<Measurement> {
+    let percentile_s = |percent| percentile_ms(times, percent) / 1e3;
+    let rounds = format!("{} rounds", times.len());
+    let max = format!("max {:.2} s", percentile_s(100));
+    vec![
+        Measurement::without_limit(&format!("{name}, p50"), percentile_s(50), "s").with_note(rounds),
+        Measurement::below(&format!("{name}, p99"), percentile_s(99), "s", limit).with_note(max),
+    ]
+}

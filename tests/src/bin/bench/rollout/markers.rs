@@ -1,0 +1,72 @@
+//! Records which spec each load balancer runs, as a client sees it.
+
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, Mutex};
+use std::thread::JoinHandle;
+use std::time::{Duration, Instant};
+
+use hafleet_tests::Fleet;
+use hafleet_tests::request::http_get;
+
+use super::clients::locked;
+use super::shop::{MARKER, PORTS};
+use crate::change::runtime;
+
+const INTERVAL: Duration = Duration::from_millis(100);
+
+/// The times at which a node started to serve a different marker.
+type MarkerHistory = Arc<Mutex<Vec<(Instant, String)>>>;
+
+/// Polls all load balancers until it is dropped.
+pub(super) struct MarkerRecorder {
+    stop: Arc<AtomicBool>,
+    nodes: Vec<(MarkerHistory, JoinHandle<()>)>,
+}
+
+impl MarkerRecorder {
+    pub(super) fn start(fleet: &Fleet) -> Self {
+        let stop = Arc::new(AtomicBool::new(false));
+        let spawn_poller = |number: usize| {
+            let address = (fleet.node(number).address(), PORTS[2]).into();
+            let (stop, changes) = (Arc::clone(&stop), MarkerHistory::default());
+            let shared = Arc::clone(&changes);
+            let poll = async move {
+                while !stop.load(Ordering::Relaxed) {
+                    let response = http_get(address, "/", Duration::from_secs(1)).await.ok();
+                    if let Some(marker) = response.as_ref().and_then(|response| response.header(MARKER)) {
+                        let mut changes = locked(&shared);
+                        if changes.last().is_none_or(|(_, last)| last != marker) {
+                            changes.push((Instant::now(), marker.to_owned()));
+                        }
+                    }
+                    tokio::time::sleep(INTERVAL).await;
+                }
+            };
+            (
+                changes,
+                fleet.outside().spawn_thread(move || runtime().block_on(poll)),
+            )
+        };
+        let nodes = fleet.node_numbers().into_iter().map(spawn_poller).collect();
+        Self { stop, nodes }
+    }
+
+    /// Returns when node `number` first ran the spec with `marker`, and when it next ran another one.
+    pub(super) fn first_run(&self, number: usize, marker: &str) -> Option<(Instant, Instant)> {
+        let changes = locked(&self.nodes[number - 1].0);
+        let index = changes.iter().position(|(_, recorded)| recorded == marker)?;
+        let end = changes
+            .get(index + 1)
+            .map_or_else(Instant::now, |(at, _)| *at);
+        Some((changes[index].0, end))
+    }
+}
+
+impl Drop for MarkerRecorder {
+    fn drop(&mut self) {
+        self.stop.store(true, Ordering::Relaxed);
+        for (_, thread) in self.nodes.drain(..) {
+            let _ = thread.join();
+        }
+    }
+}

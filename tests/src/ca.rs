@@ -1,0 +1,83 @@
+//! A fleet's root CA, managed through `hafleet pki`.
+
+use std::net::Ipv4Addr;
+use std::path::{Path, PathBuf};
+use std::process::Command;
+
+use crate::host::hafleet_binary;
+
+/// A root CA and the identities that it has issued, each in a subdirectory of one directory.
+#[derive(Debug)]
+pub struct TestCa {
+    root: PathBuf,
+    fleet_name: String,
+}
+
+impl TestCa {
+    /// Creates the root CA of `fleet` below `root`.
+    pub fn create(fleet: &str, root: PathBuf) -> Self {
+        let ca = Self {
+            root,
+            fleet_name: fleet.to_owned(),
+        };
+        run_pki(
+            &["init", "--fleet", fleet, "--dir"],
+            &[&ca.root.join("authority")],
+        );
+        ca
+    }
+
+    pub fn fleet_name(&self) -> &str {
+        &self.fleet_name
+    }
+
+    /// Returns the directory with the CA's own certificate and key.
+    pub fn directory(&self) -> PathBuf {
+        self.root.join("authority")
+    }
+
+    /// Issues an identity to the node `id` and returns its directory.
+    pub fn issue_node(&self, id: &str, address: Ipv4Addr) -> PathBuf {
+        self.issue(id, &["--node", id, "--address", &address.to_string()])
+    }
+
+    /// Issues a second identity to the node `id` for another address, and returns its directory, which is called
+    /// `name`.
+    pub fn issue_duplicate_node(&self, name: &str, id: &str, address: Ipv4Addr) -> PathBuf {
+        self.issue(name, &["--node", id, "--address", &address.to_string()])
+    }
+
+    /// Issues an identity to a user and returns its directory.
+    pub fn issue_user(&self, name: &str, role: &str) -> PathBuf {
+        self.issue(name, &["--person", name, "--role", role])
+    }
+
+    fn issue(&self, name: &str, subject_arguments: &[&str]) -> PathBuf {
+        let out = self.root.join(name);
+        let mut command = Command::new(hafleet_binary());
+        command
+            .args(["pki", "issue"])
+            .args(subject_arguments)
+            .arg("--authority")
+            .arg(self.directory())
+            .arg("--out")
+            .arg(&out);
+        run_checked(&mut command);
+        out
+    }
+}
+
+fn run_pki(arguments: &[&str], paths: &[&Path]) {
+    run_checked(Command::new(hafleet_binary()).arg("pki").args(arguments).args(paths));
+}
+
+fn run_checked(command: &mut Command) {
+    let output = command
+        .output()
+        .unwrap_or_else(|error| panic!("{command:?}: {error}"));
+    assert!(
+        output.status.success(),
+        "{command:?}: {}",
+        String::from_utf8_lossy(&output.stderr)
+    );
+}

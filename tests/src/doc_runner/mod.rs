@@ -1,0 +1,317 @@
+//! Tests a page of the manual by typing its commands into shells on real machines.
+//!
+//! CONTRIBUTING.md describes how a page specifies which commands run on which host.
+
+mod page;
+mod shell;
+
+use std::collections::{BTreeMap, VecDeque};
+use std::fs;
+use std::path::PathBuf;
+use std::time::Duration;
+
+use crate::backend::BackendServer;
+use crate::deadline::wait_for;
+use crate::site::{SiteMachine, Site, WITNESS_NUMBER, Distribution};
+use crate::host::repository_root;
+use page::{Action, Step, matches_pattern, parse_steps};
+use shell::{WORKING_DIR, LineResult, Shell};
+
+/// The time allowed for the fleet to report the expected status.
+const STATUS_TIMEOUT: Duration = Duration::from_secs(60);
+/// The host names of the initial fleet.
+pub const FLEET_HOSTS: [&str; 3] = ["lb1", "lb2", "lb3"];
+/// The spec that is applied before the page is executed.
+const INITIAL_SPEC: &str = "\
+version: 1
+frontends:
+  - name: web
+    binds: [{port: 80}]
+    default_backend: site
+backends:
+  - name: site
+    health_check: {type: http, path: /healthz}
+    servers:
+      - {name: site1, address: 10.0.1.11, port: 8080}
+";
+
+/// Executes the steps of one page, with a root shell on each machine.
+#[derive(Debug)]
+pub struct DocRunner {
+    page: String,
+    steps: VecDeque<Step>,
+    commands_run: usize,
+    /// The output lines of the page's last command that follow the last matched line.
+    unmatched_output: VecDeque<String>,
+    /// The most recently printed join token.
+    join_token: String,
+    hosts: BTreeMap<String, Host>,
+    servers: Vec<BackendServer>,
+    environment: BTreeMap<String, String>,
+    pub site: Site,
+}
+
+#[derive(Debug)]
+struct Host {
+    shell: Shell,
+    machine: SiteMachine,
+}
+
+impl DocRunner {
+    /// Creates a runner for `docs/src/<page>` with no machines. Agents on machines that are added later get
+    /// `environment`.
+    pub fn new(page: &str, site: Site, environment: BTreeMap<String, String>) -> Self {
+        let path = format!("docs/src/{page}");
+        let text = fs::read_to_string(repository_root().join(&path));
+        let text = text.unwrap_or_else(|error| panic!("{path}: {error}"));
+        Self {
+            page: path,
+            steps: parse_steps(&text).into(),
+            commands_run: 0,
+            unmatched_output: VecDeque::new(),
+            join_token: String::new(),
+            hosts: BTreeMap::new(),
+            servers: Vec::new(),
+            environment,
+            site,
+        }
+    }
+
+    /// Creates a runner with a fleet of lb1, lb2 and lb3, set up as in "Getting started". Returns `None` if this host
+    /// cannot boot systemd.
+    pub fn with_fleet(page: &str) -> Option<Self> {
+        Self::new(page, Site::for_docs(), BTreeMap::new()).set_up_fleet()
+    }
+
+    /// Sets up the fleet of [`Self::with_fleet`] on this runner's site, reusing existing machines.
+    pub fn set_up_fleet(mut self) -> Option<Self> {
+        self.start_server("10.0.1.11:8080", "site1");
+        for name in FLEET_HOSTS {
+            if !self.hosts.contains_key(name) {
+                self.add_machine(name)?;
+            }
+        }
+        self.run_command("lb1", "hafleet init --fleet shop");
+        for other in ["lb2", "lb3"] {
+            self.run_command("lb1", "hafleet node token");
+            self.run_command(other, "hafleet init --join lb1");
+        }
+        self.write_file("lb1", "first.yaml", INITIAL_SPEC);
+        self.run_command("lb1", "hafleet apply first.yaml --wait 30s");
+        self.wait_healthy();
+        Some(self)
+    }
+
+    /// Creates a runner whose `load_balancers` already ran HAProxy and have been adopted. Returns `None` if this host
+    /// cannot boot systemd.
+    pub fn with_adopted(page: &str, load_balancers: &[&str]) -> Option<Self> {
+        let mut runner = Self::new(page, Site::for_docs(), BTreeMap::new());
+        let config = Site::haproxy_config();
+        let files = [("haproxy/haproxy.cfg", config.as_str())];
+        for name in load_balancers {
+            let (site, number) = (&runner.site, machine_number(name));
+            let machine = site.boot_with_haproxy_and_agent_unit(number, Distribution::Debian, &files)?;
+            runner.open_shell(machine);
+            match runner.join_token.is_empty() {
+                true => runner.run_command(name, "hafleet init --fleet shop"),
+                false => runner.run_command(name, "hafleet init --join lb1"),
+            };
+            runner.run_command(name, "hafleet adopt --yes");
+            runner.run_command("lb1", "hafleet node token");
+        }
+        runner.run_command("lb1", "hafleet adopt --merge --yes");
+        runner.wait_healthy();
+        Some(runner)
+    }
+
+    /// Boots the machine `name`, which has the hafleet package but belongs to no fleet.
+    pub fn add_machine(&mut self, name: &str) -> Option<()> {
+        let machine = self.site.boot_with_agent_unit(machine_number(name), &self.environment)?;
+        self.open_shell(machine);
+        Some(())
+    }
+
+    fn open_shell(&mut self, machine: SiteMachine) {
+        let (name, shell) = (machine.name.clone(), Shell::start(&machine));
+        self.hosts.insert(name, Host { shell, machine });
+    }
+
+    /// Destroys the machine `name` and its data. A fresh machine replaces it when the page next uses that name.
+    pub fn destroy_machine(&mut self, name: &str) {
+        let removed = self.hosts.remove(name);
+        assert!(removed.is_some(), "no machine is named {name}");
+    }
+
+    pub fn machine(&self, name: &str) -> &SiteMachine {
+        let host = self.hosts.get(name);
+        &host
+            .unwrap_or_else(|| panic!("no machine is named {name}"))
+            .machine
+    }
+
+    /// Starts a backend server at `address` that responds with `name`.
+    pub fn start_server(&mut self, address: &str, name: &str) {
+        let address = address.parse().expect("address should be IP:PORT");
+        let server = BackendServer::start(&self.site.outside, address, name);
+        self.servers.push(server);
+    }
+
+    /// Executes the page up to and including the next command that starts with `command`, and returns that command's
+    /// output.
+    ///
+    /// # Panics
+    /// Panics if a step fails or no such command follows.
+    #[track_caller]
+    pub fn run_until(&mut self, command: &str) -> String {
+        while let Some(completed) = self.run_step() {
+            if let Some((executed, output)) = completed
+                && executed.starts_with(command)
+            {
+                return output;
+            }
+        }
+        panic!("{} has no further command that starts with `{command}`", self.page)
+    }
+
+    /// Executes the rest of the page.
+    ///
+    /// # Panics
+    /// Panics if a step fails or the page has no commands.
+    #[track_caller]
+    pub fn run_to_end(&mut self) {
+        while self.run_step().is_some() {}
+        assert!(self.commands_run > 0, "{} has no commands", self.page);
+        eprintln!("{}: {} commands succeeded", self.page, self.commands_run);
+    }
+
+    /// Executes one step. Returns `None` at the end of the page, and otherwise the command and its output if the step
+    /// was a command.
+    fn run_step(&mut self) -> Option<Option<(String, String)>> {
+        let Step { line, host, action } = self.steps.pop_front()?;
+        let location = format!("{}:{line}: on {host}", self.page);
+        if !self.hosts.contains_key(&host) {
+            self.add_machine(&host).expect("systemd should boot on another machine");
+        }
+        match action {
+            Action::Write(path, text) => self.write_file(&host, &path, &text),
+            Action::Append(path, text) => {
+                let existing = self.machine(&host).read(&path);
+                assert!(!existing.is_empty(), "{location}: {path} is empty or missing");
+                self.write_file(&host, &path, &format!("{existing}\n{text}"));
+            }
+            Action::See(expected) => {
+                let lines = self.unmatched_output.clone();
+                let index = lines.iter().position(|line| matches_pattern(line, &expected));
+                let index = index.unwrap_or_else(|| {
+                    panic!("{location}: `{expected}` is missing from the output or out of order:\n{lines:#?}")
+                });
+                self.unmatched_output.drain(..=index);
+            }
+            Action::Type(text) => {
+                let mut command = text.clone();
+                let mut reply = self.enter_line(&location, &host, &text);
+                while let LineResult::Incomplete = reply {
+                    let next = self.steps.pop_front();
+                    let Some(Action::Type(text)) = next.map(|step| step.action) else {
+                        panic!("{location}: `{command}` is incomplete");
+                    };
+                    command = format!("{command}\n{text}");
+                    reply = self.enter_line(&location, &host, &text);
+                }
+                let output = expect_success(&location, &command, reply);
+                self.unmatched_output = output
+                    .lines()
+                    .map(|line| line.trim_end().to_owned())
+                    .collect();
+                self.commands_run += 1;
+                return Some(Some((command, output)));
+            }
+        }
+        Some(None)
+    }
+
+    /// Runs a command that is not on the page on `host`, and returns its output.
+    ///
+    /// # Panics
+    /// Panics if the command fails.
+    #[track_caller]
+    pub fn run_command(&mut self, host: &str, line: &str) -> String {
+        let location = format!("for {}: on {host}", self.page);
+        let reply = self.enter_line(&location, host, line);
+        expect_success(&location, line, reply)
+    }
+
+    fn enter_line(&mut self, location: &str, host: &str, line: &str) -> LineResult {
+        let description = format!("{location}: `{line}`");
+        let entry = self.hosts.get_mut(host);
+        let shell = &mut entry
+            .unwrap_or_else(|| panic!("{description}: no such machine"))
+            .shell;
+        let token = &self.join_token;
+        let reply = shell.enter(&description, line, |output| {
+            if output.ends_with("[y/N] ") {
+                return Some("y".to_owned());
+            }
+            let is_token_prompt = output.ends_with(": ") && output.contains("The token that");
+            is_token_prompt.then(|| token.clone())
+        });
+        if let LineResult::Exited(_, output) = &reply
+            && let Some(token) = output.lines().find(|line| line.starts_with("hafleet-join-"))
+        {
+            token.trim().clone_into(&mut self.join_token);
+        }
+        reply
+    }
+
+    fn write_file(&self, host: &str, path: &str, text: &str) {
+        let path = PathBuf::from(WORKING_DIR).join(path);
+        let machine = self.machine(host);
+        let host_path = machine
+            .systemd
+            .host_path(path.to_str().expect("path should be UTF-8"));
+        // Overwriting in place preserves the file's owner and permissions.
+        match host_path.exists() {
+            true => fs::write(&host_path, text).expect("file should be writable"),
+            false => machine
+                .systemd
+                .write(path.to_str().expect("path should be UTF-8"), text),
+        }
+    }
+
+    /// Waits until `hafleet status` on lb1 reports no problems.
+    #[track_caller]
+    pub fn wait_healthy(&self) {
+        self.wait_status("lb1", "all is well");
+    }
+
+    /// Waits until the output of `hafleet status` on `host` contains `fragment`.
+    #[track_caller]
+    pub fn wait_status(&self, host: &str, fragment: &str) {
+        wait_for(fragment, STATUS_TIMEOUT, || {
+            let status = self
+                .machine(host)
+                .run("env", &["HOME=/root", "hafleet", "status"]);
+            match status.text.contains(fragment) {
+                true => Ok(()),
+                false => Err(status.text),
+            }
+        });
+    }
+}
+
+#[track_caller]
+fn expect_success(location: &str, command: &str, reply: LineResult) -> String {
+    match reply {
+        LineResult::Exited(0, output) => output,
+        LineResult::Exited(code, output) => panic!("{location}: `{command}` exited with {code}:\n{output}"),
+        LineResult::Incomplete => panic!("{location}: `{command}` is incomplete"),
+    }
+}
+
+fn machine_number(name: &str) -> u8 {
+    match name.strip_prefix("lb").map(str::parse) {
+        Some(Ok(number)) => number,
+        _ if name == "witness" => WITNESS_NUMBER,
+        _ => panic!("no machine is named {name}"),
+    }
+}

@@ -1,0 +1,269 @@
+//! Injects faults into a fleet under load, and checks that the fleet recovers.
+//!
+//! During a fault, each HAProxy receives requests at a constant rate, and a writer applies specs back to back.
+//! Afterwards the fleet must settle: it accepts a write, all nodes serve that write, and all agree on one leader. The
+//! [`FaultReport`] lists the impact of the fault and any violated guarantees.
+
+mod report;
+mod writes;
+
+use std::collections::BTreeMap;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::thread;
+use std::time::{Duration, Instant};
+
+use hafleet_api::v1::{self, apply_status::State, node_status::Liveness};
+
+use crate::deadline::{poll_delay, wait_until, repeat_for};
+use crate::fault::{Fault, FaultDuration};
+use crate::fleet::{Fleet, FLEET_TIMEOUT, leadership};
+use crate::load::{Load, LoadPlan};
+use crate::spec::MARKER_HEADER;
+
+pub use report::FaultReport;
+use writes::{AcknowledgedWrite, WriteLog};
+
+/// Requests per second to each HAProxy.
+const REQUEST_RATE: u32 = 30;
+/// The time allowed for an acknowledged write to be served by all nodes, before another write is attempted.
+const PROPAGATION_TIMEOUT: Duration = Duration::from_secs(20);
+
+/// A fleet and the log of the writes made to it while faults are injected.
+#[derive(Debug)]
+pub struct FaultRunner {
+    fleet: Fleet,
+    writes: WriteLog,
+}
+
+impl FaultRunner {
+    /// Starts a three-node fleet with breakable machines that serves an initial spec.
+    pub fn start() -> Self {
+        Self::new(Fleet::builder().breakable_machines().start())
+    }
+
+    /// Applies an initial spec to `fleet` and waits until it has settled.
+    pub fn new(fleet: Fleet) -> Self {
+        let runner = Self {
+            fleet,
+            writes: WriteLog::default(),
+        };
+        if let Err(reason) = runner.settle() {
+            panic!("the fleet did not serve its initial spec: {reason}");
+        }
+        runner
+    }
+
+    pub fn fleet(&self) -> &Fleet {
+        &self.fleet
+    }
+
+    /// Injects `fault`, recovers from it, and reports the impact.
+    pub fn run_fault(&self, fault: &mut dyn Fault) -> FaultReport {
+        let disrupted_nodes = fault.disrupted_nodes();
+        self.run_scenario(&fault.to_string(), &disrupted_nodes, || {
+            fault.inject(self);
+            match fault.duration() {
+                FaultDuration::UntilWrites(count) => self.wait_for_writes(count),
+                FaultDuration::Fixed(duration) => repeat_for(Instant::now(), duration, || {}),
+            }
+            fault.recover(self);
+        })
+    }
+
+    /// Runs `faults` in sequence with [`Self::run_fault`].
+    ///
+    /// # Panics
+    /// Panics if a fault violates a guarantee.
+    #[track_caller]
+    pub fn assert_survives(&self, faults: impl IntoIterator<Item = Box<dyn Fault>>) {
+        for mut fault in faults {
+            let report = self.run_fault(&mut *fault);
+            eprintln!("{report}");
+            report.assert_no_violations();
+        }
+    }
+
+    /// Runs `scenario` under load and continuous writes, and reports its impact under `name`. Only `disrupted_nodes`
+    /// may lose requests.
+    pub fn run_scenario<'c>(
+        &self,
+        name: &str,
+        disrupted_nodes: impl IntoIterator<Item = &'c usize>,
+        scenario: impl FnOnce(),
+    ) -> FaultReport {
+        let loads: BTreeMap<_, _> = self
+            .fleet
+            .node_numbers()
+            .into_iter()
+            .map(|number| (number, self.start_load(number)))
+            .collect();
+        let before = self.writes.counts();
+        self.while_writing(scenario);
+        let settled = self.settle();
+        let traffic = loads
+            .into_iter()
+            .map(|(number, load)| (number, load.stop()))
+            .collect();
+        FaultReport {
+            fault: name.to_owned(),
+            settled,
+            traffic,
+            disrupted_nodes: disrupted_nodes.into_iter().copied().collect(),
+            writes: self.writes.counts() - before,
+            lost_writes: self.lost_writes(),
+            leftovers: self.leftovers(),
+        }
+    }
+
+    /// Applies a new spec through the nodes `numbers`, retrying until it is accepted, and returns its revision.
+    ///
+    /// # Panics
+    /// Panics on timeout.
+    pub fn write_with_retry(&self, numbers: &[usize], arguments: &[&str]) -> String {
+        let start = Instant::now();
+        loop {
+            match self.writes.attempt(&self.fleet, numbers, arguments) {
+                Ok(write) => return write.revision,
+                Err(output) if start.elapsed() > FLEET_TIMEOUT => {
+                    panic!("no write was accepted: {output}")
+                }
+                Err(_) => poll_delay(),
+            }
+        }
+    }
+
+    fn start_load(&self, number: usize) -> Load {
+        let plan = LoadPlan {
+            targets: vec![self.fleet.node(number).traffic_address()],
+            rate: REQUEST_RATE,
+        };
+        Load::start(self.fleet.outside(), plan)
+    }
+
+    fn while_writing(&self, scenario: impl FnOnce()) {
+        struct StopOnDrop<'a>(&'a AtomicBool);
+        impl Drop for StopOnDrop<'_> {
+            fn drop(&mut self) {
+                self.0.store(true, Ordering::Relaxed);
+            }
+        }
+        let is_stopped = AtomicBool::new(false);
+        thread::scope(|scope| {
+            scope.spawn(|| {
+                while !is_stopped.load(Ordering::Relaxed) {
+                    let _ = self.writes.attempt(&self.fleet, &self.fleet.node_numbers(), &[]);
+                    poll_delay();
+                }
+            });
+            // Stop the writer even if the scenario panics.
+            let _stop = StopOnDrop(&is_stopped);
+            scenario();
+        });
+    }
+
+    fn wait_for_writes(&self, count: usize) {
+        let target = self.writes.counts().acknowledged + count;
+        wait_until("the fleet keeps accepting writes", FLEET_TIMEOUT, || {
+            self.writes.counts().acknowledged >= target
+        });
+    }
+
+    /// Waits until a write is accepted, every node serves it, and all agree on one leader. Returns the time that this
+    /// took.
+    fn settle(&self) -> Result<Duration, String> {
+        let start = Instant::now();
+        let mut reason = String::new();
+        while start.elapsed() < FLEET_TIMEOUT {
+            let write = match self.writes.attempt(&self.fleet, &self.fleet.node_numbers(), &[]) {
+                Ok(write) => write,
+                Err(output) => {
+                    reason = output.to_string();
+                    poll_delay();
+                    continue;
+                }
+            };
+            // A write that was in flight when the fault ended may supersede this one.
+            let written_at = Instant::now();
+            while written_at.elapsed() < PROPAGATION_TIMEOUT {
+                match self.disagreement(&write) {
+                    None => return Ok(start.elapsed()),
+                    Some(disagreement) => reason = disagreement,
+                }
+                poll_delay();
+            }
+        }
+        Err(reason)
+    }
+
+    /// Returns the reason why the fleet has not yet converged on `write` and a leader, if any.
+    fn disagreement(&self, write: &AcknowledgedWrite) -> Option<String> {
+        for number in self.fleet.node_numbers() {
+            let response = self.fleet.http_get(number);
+            let marker = response
+                .as_ref()
+                .ok()
+                .and_then(|response| response.header(MARKER_HEADER));
+            if marker != Some(&write.marker) {
+                return Some(format!("node {number}: got {response:?}; expected marker {}", write.marker));
+            }
+        }
+        let mut leaders = Vec::new();
+        for number in self.fleet.node_numbers() {
+            let status = match self.fleet.status_of(number) {
+                Ok(status) => status,
+                Err(reason) => return Some(reason),
+            };
+            if !self.is_settled(number, &status, &write.revision) {
+                return Some(format!("node {number}: {status:#?}"));
+            }
+            leaders.push(leadership(&status));
+        }
+        let is_agreed = leaders.windows(2).all(|pair| pair[0] == pair[1]);
+        (!is_agreed || leaders[0].0.is_empty()).then(|| format!("leaders: {leaders:?}"))
+    }
+
+    fn is_settled(&self, number: usize, status: &v1::FleetStatus, revision: &str) -> bool {
+        let is_live = |node: &&v1::NodeStatus| node.liveness() == Liveness::Live;
+        let live = status.nodes.iter().filter(is_live).count();
+        let local_node = status
+            .nodes
+            .iter()
+            .find(|node| node.id == self.fleet.node(number).id());
+        let apply = local_node.and_then(|node| node.apply.clone()).unwrap_or_default();
+        live == self.fleet.node_numbers().len()
+            && apply.state() == State::Applied
+            && apply.revision == revision
+    }
+
+    /// Returns the acknowledged writes that are missing from both the history and the conflicts of some node.
+    fn lost_writes(&self) -> Vec<String> {
+        let start = Instant::now();
+        loop {
+            let lost: Vec<_> = self
+                .fleet
+                .node_numbers()
+                .into_iter()
+                .flat_map(|number| self.writes.missing_on(&self.fleet, number))
+                .collect();
+            if lost.is_empty() || start.elapsed() > FLEET_TIMEOUT {
+                return lost;
+            }
+            poll_delay();
+        }
+    }
+
+    /// Lists the firewall rules that still block traffic, and any panics in the logs.
+    fn leftovers(&self) -> Vec<String> {
+        let node_leftovers = |number: usize| {
+            let node = self.fleet.node(number);
+            let mut leftovers = report::blocking_rules(node.namespace());
+            if node.log_tail(usize::MAX).contains("panicked at") {
+                leftovers.push("a panic in the log".to_owned());
+            }
+            leftovers
+                .into_iter()
+                .map(move |leftover| format!("node {number}: {leftover}"))
+        };
+        self.fleet.node_numbers().into_iter().flat_map(node_leftovers).collect()
+    }
+}

@@ -1,0 +1,119 @@
+//! Applies specs during faults, and tracks which writes were acknowledged.
+
+use std::collections::HashSet;
+use std::ops::Sub;
+use std::sync::{Mutex, MutexGuard, PoisonError};
+
+use hafleet_api::v1;
+
+use crate::client::CommandOutput;
+use crate::fleet::Fleet;
+
+/// The number of recent writes that are looked up in histories. Agents retain more than this.
+const MAX_CHECKED_WRITES: usize = 500;
+
+#[derive(Debug, Clone)]
+pub(super) struct AcknowledgedWrite {
+    pub(super) revision: String,
+    /// The marker header of responses served with this spec.
+    pub(super) marker: String,
+}
+
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub struct WriteCounts {
+    /// Writes whose command succeeded.
+    pub acknowledged: usize,
+    /// Writes whose command failed.
+    pub rejected: usize,
+}
+
+impl Sub for WriteCounts {
+    type Output = Self;
+
+    fn sub(self, earlier: Self) -> Self {
+        Self {
+            acknowledged: self.acknowledged - earlier.acknowledged,
+            rejected: self.rejected - earlier.rejected,
+        }
+    }
+}
+
+/// The log of all writes made by a runner.
+#[derive(Debug, Default)]
+pub(super) struct WriteLog {
+    state: Mutex<LogState>,
+}
+
+#[derive(Debug, Default)]
+struct LogState {
+    attempts: usize,
+    acknowledged: Vec<AcknowledgedWrite>,
+    rejected: usize,
+}
+
+impl WriteLog {
+    pub(super) fn counts(&self) -> WriteCounts {
+        let state = self.state();
+        WriteCounts {
+            acknowledged: state.acknowledged.len(),
+            rejected: state.rejected,
+        }
+    }
+
+    /// Applies a new spec through the first of the nodes `numbers` that responds. The order rotates with each attempt.
+    pub(super) fn attempt(
+        &self,
+        fleet: &Fleet,
+        numbers: &[usize],
+        arguments: &[&str],
+    ) -> Result<AcknowledgedWrite, Box<CommandOutput>> {
+        let number = {
+            let mut state = self.state();
+            state.attempts += 1;
+            state.attempts
+        };
+        let mut rotated = numbers.to_vec();
+        rotated.rotate_left(number % numbers.len());
+        let marker = format!("w{number}");
+        let client = fleet.client_as("ada", &rotated);
+        let arguments = [&["--timeout", "10s"], arguments].concat();
+        let output = client.apply(&fleet.spec(&marker), &arguments);
+        let mut state = self.state();
+        if output.code != Some(0) {
+            state.rejected += 1;
+            return Err(Box::new(output));
+        }
+        let response: v1::WriteSpecResponse = output.json();
+        let info = response.revision.expect("write response should have a revision");
+        let revision = info.revision;
+        let write = AcknowledgedWrite { revision, marker };
+        state.acknowledged.push(write.clone());
+        Ok(write)
+    }
+
+    /// Returns the acknowledged writes that are in neither the history nor the conflicts of node `number`.
+    pub(super) fn missing_on(&self, fleet: &Fleet, number: usize) -> Vec<String> {
+        let client = fleet.client_for(number);
+        let output = client.run(&["spec", "history", "--limit", "1000", "--output", "json"]);
+        if output.code != Some(0) {
+            return vec![output.to_string()];
+        }
+        let history: v1::ListSpecHistoryResponse = output.json();
+        let revisions: HashSet<_> = history
+            .revisions
+            .iter()
+            .chain(&history.conflicts)
+            .map(|info| info.revision.as_str())
+            .collect();
+        let state = self.state();
+        let recent = state.acknowledged.iter().rev().take(MAX_CHECKED_WRITES);
+        let missing = recent.filter(|write| !revisions.contains(write.revision.as_str()));
+        missing
+            .map(|write| format!("node {number} is missing revision {}", write.revision))
+            .collect()
+    }
+
+    fn state(&self) -> MutexGuard<'_, LogState> {
+        self.state.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}

@@ -1,0 +1,117 @@
+//! Observes service discovery, through the agents' status and through the servers that respond to requests.
+
+use std::collections::BTreeSet;
+use std::net::{Ipv4Addr, SocketAddr};
+use std::time::Duration;
+
+use hafleet_api::v1;
+
+use super::{Fleet, OUTSIDE_ADDRESS, FLEET_TIMEOUT};
+use crate::backend::BackendServer;
+use crate::deadline::wait_for;
+use crate::request::http_get_from;
+
+impl Fleet {
+    /// Starts backend servers on `ports` in the outside namespace. Each responds with `s<port>`.
+    pub fn start_servers(&self, ports: impl IntoIterator<Item = u16>) -> Vec<BackendServer> {
+        let server = |port| {
+            let address = SocketAddr::from((OUTSIDE_ADDRESS, port));
+            BackendServer::start(self.outside(), address, &format!("s{port}"))
+        };
+        ports.into_iter().map(server).collect()
+    }
+
+    /// Returns the address of the outside namespace.
+    pub fn outside_address(&self) -> Ipv4Addr {
+        OUTSIDE_ADDRESS
+    }
+
+    /// Lists the discovery sources as node `number` reports them.
+    ///
+    /// # Errors
+    /// Returns the command's output if it fails.
+    pub fn sources(&self, number: usize) -> Result<v1::ListSourcesResponse, String> {
+        let output = self.client_for(number).run(&["sources", "--output", "json"]);
+        match output.code {
+            Some(0) => Ok(output.json()),
+            _ => Err(output.to_string()),
+        }
+    }
+
+    /// Waits until the sources satisfy `condition`, and returns them.
+    pub fn wait_sources(
+        &self,
+        number: usize,
+        description: &str,
+        condition: impl Fn(&v1::ListSourcesResponse) -> bool,
+    ) -> v1::ListSourcesResponse {
+        wait_for(description, FLEET_TIMEOUT, || match self.sources(number) {
+            Ok(sources) if condition(&sources) => Ok(sources),
+            other => Err(format!("{other:#?}")),
+        })
+    }
+
+    /// Returns the revision of the endpoints document on node `number`, or an empty string if there is none yet.
+    pub fn endpoints_revision(&self, number: usize) -> String {
+        let status = self
+            .status_of(number)
+            .expect("node should report its status");
+        let endpoints = status.endpoints.map(|info| info.revision);
+        endpoints.unwrap_or_default()
+    }
+
+    /// Waits until each of the nodes `numbers` balances requests across exactly `servers`.
+    pub fn wait_routes_to(&self, numbers: &[usize], servers: &[BackendServer]) {
+        let names: Vec<_> = servers.iter().map(server_name).collect();
+        let names: Vec<_> = names.iter().map(String::as_str).collect();
+        self.wait_routes_to_names(numbers, &names);
+    }
+
+    /// Waits until each of the nodes `numbers` balances requests across exactly the servers that respond with `names`.
+    pub fn wait_routes_to_names(&self, numbers: &[usize], names: &[&str]) {
+        for number in numbers {
+            let expected: BTreeSet<_> = names.iter().map(|name| (*name).to_owned()).collect();
+            wait_for("the node routes to exactly these servers", FLEET_TIMEOUT, || {
+                let actual = self.responding_servers(*number, 2 * names.len())?;
+                match actual == expected {
+                    true => Ok(()),
+                    false => Err(format!("node {number}: got responses from {actual:?}; expected {expected:?}")),
+                }
+            });
+        }
+    }
+
+    /// Asserts that node `number` balances requests across exactly `servers`. Samples repeatedly, because concurrent
+    /// clients may take a server's turn in the round robin.
+    #[track_caller]
+    pub fn assert_routes_to(&self, number: usize, servers: &[BackendServer]) {
+        let expected: BTreeSet<_> = servers.iter().map(server_name).collect();
+        let mut actual = Ok(BTreeSet::new());
+        for _ in 0..20 {
+            actual = self.responding_servers(number, 2 * servers.len()).map(|sample| {
+                let earlier = actual.unwrap_or_default();
+                earlier.into_iter().chain(sample).collect()
+            });
+            if !matches!(&actual, Ok(actual) if actual.is_subset(&expected) && *actual != expected) {
+                break;
+            }
+        }
+        assert_eq!(actual, Ok(expected));
+    }
+
+    /// Sends `count` requests to node `number` and returns the names of the servers that responded.
+    fn responding_servers(&self, number: usize, count: usize) -> Result<BTreeSet<String>, String> {
+        let address = self.node(number).traffic_address();
+        let request = |_| {
+            let response = http_get_from(self.outside(), address, Duration::from_secs(5));
+            response
+                .map(|response| response.body)
+                .map_err(|error| format!("node {number}: {error:?}"))
+        };
+        (0..count.max(1)).map(request).collect()
+    }
+}
+
+fn server_name(server: &BackendServer) -> String {
+    format!("s{}", server.address().port())
+}

@@ -1,0 +1,50 @@
+//! Measures how many requests a fleet serves before its rate limit takes effect.
+
+use std::time::{Duration, Instant};
+
+use crate::deadline::sleep;
+use crate::fleet::Fleet;
+use crate::request::RequestError;
+
+/// The number of requests that were served before rate limiting.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct ServedCounts {
+    /// Requests served before the first rejection.
+    pub before_any: u32,
+    /// Requests served before all nodes rejected the client.
+    pub before_all: u32,
+}
+
+impl Fleet {
+    /// Sends ten requests per second to the nodes in round-robin order, until all respond with 429 or `max_requests` is
+    /// reached.
+    ///
+    /// # Panics
+    /// Panics if a request fails in any other way.
+    pub fn request_until_limited(&self, max_requests: u32) -> ServedCounts {
+        const REQUEST_INTERVAL: Duration = Duration::from_millis(100);
+        let (start, numbers) = (Instant::now(), self.node_numbers());
+        let (mut served, mut before_first_rejection, mut consecutive_rejections) = (0, None, 0);
+        for (sent, number) in (0..max_requests).zip(numbers.iter().cycle()) {
+            sleep((start + REQUEST_INTERVAL * sent).saturating_duration_since(Instant::now()));
+            match self.http_get(*number) {
+                Err(RequestError::Status(429)) => {
+                    before_first_rejection.get_or_insert(served);
+                    consecutive_rejections += 1;
+                }
+                response => {
+                    response.expect("response should be valid");
+                    served += 1;
+                    consecutive_rejections = 0;
+                }
+            }
+            if consecutive_rejections == numbers.len() {
+                break;
+            }
+        }
+        ServedCounts {
+            before_any: before_first_rejection.unwrap_or(served),
+            before_all: served,
+        }
+    }
+}

@@ -1,0 +1,79 @@
+//! Forged gossip about other nodes, as a compromised node could send with its valid certificate.
+
+use chitchat::{ChitchatId, Serializable};
+
+use crate::protobuf::bytes_field;
+
+/// The header of a SYN-ACK message: chitchat's magic number, protocol version and message type. A SYN-ACK lists nodes
+/// and their key-value pairs.
+const SYN_ACK: [u8; 4] = [0x53, 0xb0, 0, 1];
+/// The number of heartbeats to send. The failure detector does not consider a node alive after only one.
+const HEARTBEATS: u64 = 3;
+
+/// Claims about one generation of a node, in chitchat's wire format.
+#[derive(Debug, Clone)]
+pub struct ForgedGossip {
+    subject: ChitchatId,
+    entries: Vec<(String, String, u64)>,
+}
+
+impl ForgedGossip {
+    /// Starts a message about generation `generation` of the node `id` at `address`.
+    ///
+    /// # Panics
+    /// Panics if `address` is not `IP:PORT`.
+    pub fn about(id: &str, generation: u64, address: &str) -> Self {
+        let address = address.parse().expect("address should be IP:PORT");
+        Self {
+            subject: ChitchatId::new(id, generation, address),
+            entries: Vec::new(),
+        }
+    }
+
+    /// Adds a key-value pair. `version` must be higher than that of earlier entries.
+    pub fn with_entry(mut self, key: &str, value: &str, version: u64) -> Self {
+        self.entries.push((key.to_owned(), value.to_owned(), version));
+        self
+    }
+
+    /// Encodes the frames of a `Peer.Gossip` call from the node whose gossip address is `sender`.
+    pub fn frames(&self, sender: &str) -> Vec<Vec<u8>> {
+        // Frame.opening with Opening.address, then Frame.gossip (peer.proto).
+        let opening = bytes_field(1, &bytes_field(1, sender.as_bytes()));
+        let messages = (1..=HEARTBEATS).map(|heartbeat| bytes_field(2, &self.message(heartbeat)));
+        [opening].into_iter().chain(messages).collect()
+    }
+
+    fn message(&self, heartbeat: u64) -> Vec<u8> {
+        let mut message = SYN_ACK.to_vec();
+        1_u16.serialize(&mut message);
+        self.subject.serialize(&mut message);
+        for counter in [heartbeat, 0, 0] {
+            counter.serialize(&mut message);
+        }
+        message.extend(self.delta());
+        message
+    }
+
+    fn delta(&self) -> Vec<u8> {
+        let mut delta = vec![0];
+        self.subject.serialize(&mut delta);
+        // The last garbage-collected version and the starting version are both zero.
+        0_u64.serialize(&mut delta);
+        0_u64.serialize(&mut delta);
+        for (key, value, version) in &self.entries {
+            delta.push(1);
+            key.serialize(&mut delta);
+            value.serialize(&mut delta);
+            version.serialize(&mut delta);
+            delta.push(0);
+        }
+        // One uncompressed block, followed by the end marker.
+        let mut packed = vec![2];
+        let len = u16::try_from(delta.len()).expect("delta length should fit in u16");
+        len.serialize(&mut packed);
+        packed.extend(delta);
+        packed.push(0);
+        packed
+    }
+}

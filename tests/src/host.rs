@@ -1,0 +1,149 @@
+//! Locates the binaries under test, and checks that the host has the privileges and programs that tests need.
+
+use std::env;
+use std::path::{Path, PathBuf};
+use std::process::{Command, Stdio};
+
+/// Returns whether this process may create network namespaces. Prints the reason if not.
+pub fn can_create_namespaces() -> bool {
+    let is_root = rustix::process::geteuid().is_root();
+    if !is_root {
+        eprintln!("creating network namespaces requires root");
+    }
+    is_root
+}
+
+/// Checks that this host can run fleets in network namespaces.
+///
+/// # Panics
+/// Panics if a program is missing or this process is not root.
+pub fn assert_prerequisites() {
+    assert!(can_create_namespaces(), "run this test as root");
+    for program in ["ip", "nft", "haproxy"] {
+        let status = Command::new(program)
+            .arg("-V")
+            .stdout(Stdio::null())
+            .stderr(Stdio::null())
+            .status();
+        assert!(
+            status.is_ok(),
+            "{program} is not installed; `make test` installs what the tests need"
+        );
+    }
+}
+
+/// Returns the path of the binary under test: `HAFLEET_BIN`, or the `hafleet` built next to this test.
+///
+/// # Panics
+/// Panics if the binary does not exist.
+pub fn hafleet_binary() -> PathBuf {
+    if let Some(path) = env::var_os("HAFLEET_BIN") {
+        let path = PathBuf::from(path);
+        assert!(
+            path.is_file(),
+            "HAFLEET_BIN is set to {}, which is not a file",
+            path.display()
+        );
+        return path;
+    }
+    let test_binary = env::current_exe().expect("path of the test binary should be available");
+    let candidates = test_binary
+        .ancestors()
+        .skip(1)
+        .take(2)
+        .map(|directory| directory.join("hafleet"));
+    let binary = candidates.into_iter().find(|path| path.is_file());
+    binary.unwrap_or_else(|| {
+        panic!(
+            "no hafleet binary next to {}; `make test` and `make bench` build it first",
+            test_binary.display()
+        )
+    })
+}
+
+/// Returns the binary without the `ec2` feature, which `make demo` runs.
+///
+/// # Panics
+/// Panics if it has not been built.
+pub fn hafleet_without_ec2() -> PathBuf {
+    let path = hafleet_binary().with_file_name("without-ec2/hafleet");
+    let display_path = path.display();
+    assert!(path.is_file(), "{display_path} is missing; run `make build-tests`");
+    path
+}
+
+/// Returns the binary of an earlier version, which `make upgrade-test FROM=REVISION` passes in `HAFLEET_PREVIOUS`.
+/// Without it, upgrade tests use the current version as its own predecessor.
+///
+/// # Panics
+/// Panics if the variable is set but the file does not exist.
+pub fn previous_hafleet() -> Option<PathBuf> {
+    let Some(path) = env::var_os("HAFLEET_PREVIOUS").map(PathBuf::from) else {
+        eprintln!("HAFLEET_PREVIOUS is not set; upgrading from the current version to itself");
+        return None;
+    };
+    let display_path = path.display();
+    assert!(
+        path.is_file(),
+        "HAFLEET_PREVIOUS is set to {display_path}, which is not a file"
+    );
+    Some(path)
+}
+
+pub fn repository_root() -> &'static Path {
+    let tests = Path::new(env!("CARGO_MANIFEST_DIR"));
+    tests
+        .parent()
+        .expect("tests directory should have a parent")
+}
+
+/// Returns the Python interpreter with grpcio and grpcio-tools, or `None` if it is missing and the test may be skipped.
+///
+/// # Panics
+/// Panics if the interpreter is missing and `HAFLEET_ALLOW_SKIP` is not set.
+pub fn python() -> Option<PathBuf> {
+    let default_path = || repository_root().join(".tools/venv/bin/python");
+    let python = env::var_os("HAFLEET_PYTHON").map_or_else(default_path, PathBuf::from);
+    if python.is_file() {
+        return Some(python);
+    }
+    let missing = format!(
+        "{} is missing; run `make test-tools`",
+        python.display()
+    );
+    assert!(env::var_os("HAFLEET_ALLOW_SKIP").is_some(), "{missing}");
+    eprintln!("skipped: {missing}");
+    None
+}
+
+/// Returns an HAProxy binary on the other side of the version `since` from the host's default: at least that version if
+/// the default is older, and older otherwise. `make haproxy-versions` installs the candidates.
+pub fn other_haproxy(since: [u32; 2]) -> Option<PathBuf> {
+    let is_recent = |program: &Path| {
+        let output = Command::new(program).arg("-v").output().ok()?;
+        let output = String::from_utf8_lossy(&output.stdout).into_owned();
+        let mut numbers = output.split(' ').nth(2)?.split('.').map(str::parse::<u32>);
+        Some([numbers.next()?.ok()?, numbers.next()?.ok()?] >= since)
+    };
+    let default_is_recent = is_recent(Path::new("haproxy"));
+    let entries = repository_root().join(".tools/haproxy").read_dir().ok();
+    let programs = entries.into_iter().flatten().flatten();
+    let programs = programs.map(|version| version.path().join("bin/haproxy"));
+    let mut programs = programs.chain(["/usr/sbin/haproxy".into()]);
+    let other = programs.find(|program| is_recent(program).is_some_and(|recent| Some(recent) != default_is_recent));
+    if other.is_none() {
+        eprintln!("skipped: no suitable HAProxy version is installed; run `make haproxy-versions`");
+    }
+    other
+}
+
+/// Returns whether the kernel supports nftables queues, the only way for a non-root agent to hold packets.
+pub fn supports_nfqueue() -> bool {
+    let rule = "add table inet t; add chain inet t c; add rule inet t c queue num 7 bypass";
+    let output = Command::new("unshare").args(["-n", "nft", rule]).output();
+    let is_supported = output.is_ok_and(|output| output.status.success());
+    if !is_supported {
+        eprintln!("skipped hold-syn: this kernel does not support nftables queues");
+    }
+    is_supported
+}

@@ -1,0 +1,82 @@
+//! Captures the packets in a test's namespace, to check what is visible on the network.
+
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, Mutex, PoisonError};
+use std::thread::JoinHandle;
+use std::time::Duration;
+
+use rustix::net::sockopt::{Timeout, set_socket_timeout};
+use rustix::net::{AddressFamily, Protocol, RecvFlags, SocketFlags, SocketType};
+
+use crate::namespace::Namespace;
+
+/// `ETH_P_ALL` in network byte order (packet(7)).
+const ALL_PROTOCOLS: u32 = 0x0003_u16.to_be() as u32;
+/// A size that exceeds the largest segment that the kernel coalesces on a virtual link.
+const MAX_PACKET_LEN: usize = 1 << 17;
+
+/// A packet capture, which keeps all packets in memory and stops on drop.
+#[derive(Debug)]
+pub struct PacketCapture {
+    packets: Arc<Mutex<Vec<Vec<u8>>>>,
+    stop: Arc<AtomicBool>,
+    thread: Option<JoinHandle<()>>,
+}
+
+impl PacketCapture {
+    /// Starts capturing on all interfaces of `namespace`.
+    pub fn start(namespace: &Namespace) -> Self {
+        let socket = namespace.run(|| {
+            let protocol = Protocol::from_raw(ALL_PROTOCOLS.try_into().expect("protocol number should be non-zero"));
+            let flags = SocketFlags::CLOEXEC;
+            let socket = rustix::net::socket_with(
+                AddressFamily::PACKET,
+                SocketType::RAW,
+                flags,
+                Some(protocol),
+            );
+            let socket = socket.expect("root should be able to open a packet socket");
+            let timeout = Some(Duration::from_millis(100));
+            set_socket_timeout(&socket, Timeout::Recv, timeout).expect("socket timeout should be settable");
+            socket
+        });
+        let (captured, stop_flag) = (Arc::default(), Arc::new(AtomicBool::new(false)));
+        let (packets, stop): (Arc<Mutex<Vec<Vec<u8>>>>, _) =
+            (Arc::clone(&captured), Arc::clone(&stop_flag));
+        let thread = std::thread::spawn(move || {
+            let mut buffer = vec![0; MAX_PACKET_LEN];
+            while !stop.load(Ordering::Relaxed) {
+                if let Ok((length, _)) =
+                    rustix::net::recv(&socket, &mut buffer[..], RecvFlags::empty())
+                {
+                    let mut packets = packets.lock().unwrap_or_else(PoisonError::into_inner);
+                    packets.push(buffer[..length].to_vec());
+                }
+            }
+        });
+        Self {
+            packets: captured,
+            stop: stop_flag,
+            thread: Some(thread),
+        }
+    }
+
+    /// Returns whether any packet captured so far contains `needle`.
+    pub fn contains(&self, needle: &str) -> bool {
+        let packets = self.packets.lock().unwrap_or_else(PoisonError::into_inner);
+        let contains_needle = |packet: &Vec<u8>| {
+            let mut windows = packet.windows(needle.len());
+            windows.any(|window| window == needle.as_bytes())
+        };
+        packets.iter().any(contains_needle)
+    }
+}
+
+impl Drop for PacketCapture {
+    fn drop(&mut self) {
+        self.stop.store(true, Ordering::Relaxed);
+        if let Some(thread) = self.thread.take() {
+            let _ = thread.join();
+        }
+    }
+}

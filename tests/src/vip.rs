@@ -1,0 +1,57 @@
+//! Runs `hafleet vrrp` on nodes, and finds the nodes that hold a VIP.
+
+use std::fs::OpenOptions;
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, UdpSocket};
+use std::process::{Child, Command, Stdio};
+
+use crate::fleet::Fleet;
+use crate::host::hafleet_binary;
+use crate::namespace::Namespace;
+
+/// Unassigned addresses in the fleet's subnet, for use as VIPs.
+pub const FREE_ADDRESSES: [Ipv4Addr; 3] = [
+    Ipv4Addr::new(10, 77, 0, 50),
+    Ipv4Addr::new(10, 77, 0, 51),
+    Ipv4Addr::new(10, 77, 0, 52),
+];
+
+impl Fleet {
+    /// Starts `hafleet vrrp` on node `number`. The process is killed when the fleet is dropped.
+    pub fn start_vrrp(&self, number: usize) -> Child {
+        let node = self.node(number);
+        let mut log = OpenOptions::new();
+        let log = log.create(true).append(true);
+        let log = log.open(node.settings().home.join("vrrp.log"));
+        let log = log.expect("log file should be writable");
+        let mut command = Command::new(hafleet_binary());
+        command
+            .args(["vrrp", "--config"])
+            .arg(node.settings().config_path())
+            .stdin(Stdio::null())
+            .stdout(log.try_clone().expect("log handle should be clonable"))
+            .stderr(log);
+        node.namespace().spawn(&mut command)
+    }
+
+    /// Returns the numbers of the nodes that have `address` configured.
+    pub fn holders_of(&self, address: IpAddr) -> Vec<usize> {
+        let numbers = self.node_numbers().into_iter();
+        numbers.filter(|number| has_address(self.node(*number).namespace(), address))
+            .collect()
+    }
+}
+
+/// Returns whether `address` is configured in `namespace`, in which case the kernel also selects it as the source for
+/// packets to that address.
+pub fn has_address(namespace: &Namespace, address: IpAddr) -> bool {
+    let wildcard: IpAddr = match address {
+        IpAddr::V4(_) => Ipv4Addr::UNSPECIFIED.into(),
+        IpAddr::V6(_) => Ipv6Addr::UNSPECIFIED.into(),
+    };
+    let source = || {
+        let socket = UdpSocket::bind((wildcard, 0)).ok()?;
+        socket.connect(SocketAddr::new(address, 9)).ok()?;
+        Some(socket.local_addr().ok()?.ip())
+    };
+    namespace.run(source) == Some(address)
+}

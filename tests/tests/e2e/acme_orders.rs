@@ -1,0 +1,410 @@
+//! Automatic certificates from a real ACME CA (Pebble).
+
+use std::net::SocketAddr;
+use std::process::Command;
+
+use hafleet_api::v1;
+use hafleet_tests::backend::BackendServer;
+use hafleet_tests::certificate::{TestCertificate, served_pem_from_issuer};
+use hafleet_tests::fleet::FLEET_TIMEOUT;
+use hafleet_tests::knot::{Knot, TSIG_SECRET};
+use hafleet_tests::pebble::{self, Pebble};
+use hafleet_tests::failing_acme::{CAA_IDENTITY, RATE_LIMIT_DETAIL, FailingAcmeCa};
+use hafleet_tests::{Fleet, is_long_run, wait_for, wait_until};
+
+const TLS_PORT: u16 = 8443;
+
+/// Returns a spec that listens on port 80 for HTTP-01 challenges, and serves TLS with a certificate for all node
+/// addresses.
+fn spec(fleet: &Fleet, pebble: &Pebble) -> String {
+    let binds = format!(
+        "    binds:\n      - {{address: node, port: 80}}\n      - {{address: node, port: {TLS_PORT}, tls: {{certificates: [shop]}}}}\n"
+    );
+    let addresses = fleet.node_numbers().into_iter();
+    let addresses: Vec<_> = addresses
+        .map(|number| fleet.node(number).address().to_string())
+        .collect();
+    format!(
+        "{}\nfiles:\n  {}\ncertificates:\n  - {{name: shop, names: [{}], issuers: [{}]}}\n",
+        fleet.spec("first").replacen("    binds:\n", &binds, 1),
+        pebble.files_entry(),
+        addresses.join(", "),
+        pebble.issuers_entry()
+    )
+}
+
+fn list(fleet: &Fleet) -> v1::ListCertificatesResponse {
+    let args = ["certificate", "list", "--output", "json"];
+    fleet.client().run(&args).expect_code(0).json()
+}
+
+/// Waits until all nodes present the same certificate from the ACME CA, other than `previous`, and returns it.
+fn wait_until_issued(fleet: &Fleet, previous: &str) -> String {
+    wait_for("all nodes present the new certificate", FLEET_TIMEOUT, || {
+        let presented = fleet.node_numbers().into_iter().map(|number| {
+            let address: SocketAddr = (fleet.node(number).address(), TLS_PORT).into();
+            served_pem_from_issuer(&fleet.client(), fleet.outside(), address, "Pebble")
+        });
+        let presented: Option<Vec<_>> = presented.collect();
+        let presented = presented.filter(|presented| presented.iter().all(|pem| *pem == presented[0]));
+        let new = presented.and_then(|presented| presented.into_iter().find(|pem| pem != previous));
+        new.ok_or_else(|| format!("{:?}", list(fleet)))
+    })
+}
+
+#[test]
+#[ignore = "needs root"]
+fn order_survives_leader_failure_and_renewal_needs_no_reload() {
+    let fleet = Fleet::builder().start();
+    // Delay validation, so that the leader can be killed during the order.
+    let pebble = Pebble::start(
+        fleet.outside(),
+        fleet.outside_address(),
+        fleet.scratch(),
+        &[("PEBBLE_VA_NOSLEEP", "0"), ("PEBBLE_VA_SLEEPTIME", "3")],
+    );
+    fleet.apply_and_wait(1, &spec(&fleet, &pebble));
+    let processes = || {
+        let numbers = fleet.node_numbers().into_iter();
+        let processes = numbers.map(|number| fleet.node(number).haproxy());
+        processes.collect::<Vec<_>>()
+    };
+    let before = processes();
+    let leader = fleet.leader();
+    fleet.node(leader).wait_logged("a certificate is ordered");
+    fleet.kill_agent(leader);
+    fleet.node(leader).start_agent();
+    let first = wait_until_issued(&fleet, "");
+
+    let renew = ["certificate", "renew", "shop"];
+    fleet.client().run(&renew).expect_code(0);
+    wait_until_issued(&fleet, &first);
+    assert_eq!(processes(), before, "HAProxy must not reload");
+
+    let listed = list(&fleet);
+    let order = &listed.orders[0];
+    assert_eq!((order.name.as_str(), order.problem.as_str()), ("shop", ""));
+    assert_eq!(listed.certificates[0].used_by, ["web"]);
+    let unknown = fleet.client().run(&["certificate", "renew", "other"]);
+    unknown.expect_failure(2, &["under `certificates`"]);
+    assert_no_key_leaks(&fleet);
+}
+
+/// Asserts that no private key on the nodes appears in agent logs or command output.
+fn assert_no_key_leaks(fleet: &Fleet) {
+    let key_lines = |number: usize| {
+        let home = &fleet.node(number).settings().home;
+        let mut grep = Command::new("grep");
+        grep.args(["-rhA1", "BEGIN .*PRIVATE KEY"]).arg(home);
+        let matches = fleet.outside().output(&mut grep);
+        let lines = matches
+            .lines()
+            .filter(|line| !line.contains("---") && *line != "--");
+        lines.map(str::to_owned).collect::<Vec<_>>()
+    };
+    let keys: Vec<_> = fleet.node_numbers().into_iter().flat_map(key_lines).collect();
+    assert!(keys.len() >= 3, "each node should have the certificate's key: {keys:?}");
+    let logs = fleet.node_numbers().into_iter();
+    let logs = logs.map(|number| fleet.node(number).log_tail(usize::MAX));
+    let commands: [&[&str]; 4] = [
+        &["certificate", "list"],
+        &["certificate", "show", "shop"],
+        &["certificate", "issuer", "list"],
+        &["audit"],
+    ];
+    let outputs = commands.map(|args| {
+        let args = [args, &["--output", "json"]].concat();
+        fleet.client().run(&args).expect_code(0).stdout
+    });
+    for text in logs.chain(outputs) {
+        assert!(!keys.iter().any(|key_lines| text.contains(key_lines)), "{text}");
+    }
+}
+
+#[test]
+#[ignore = "needs root"]
+fn compromise_recovery_rotates_keys_and_revokes_old_certificates() {
+    let fleet = Fleet::builder().start();
+    let outside = fleet.outside_address();
+    let pebble = Pebble::start(fleet.outside(), outside, fleet.scratch(), &[]);
+    let manual = TestCertificate::generate(
+        fleet.scratch().directory("own"),
+        "own.example",
+        "ec:prime256v1",
+    );
+    let put = |name: &str| {
+        let files = ["cert.pem", "chain.pem", "key.pem"].map(|file| manual.path(file));
+        let args = ["certificate", "put", name, &files[0], &files[1], &files[2]];
+        fleet.client().run(&args)
+    };
+    put("shop").expect_code(0);
+    put("own").expect_code(0);
+    // The uploaded certificate is served until the first ACME certificate is issued.
+    let first = {
+        fleet.apply_and_wait(1, &spec(&fleet, &pebble));
+        wait_until_issued(&fleet, "")
+    };
+    put("shop").expect_failure(2, &["renews shop by itself"]);
+
+    let issuers = || {
+        let args = ["certificate", "issuer", "list", "--output", "json"];
+        let listed: v1::ListCertificateIssuersResponse =
+            fleet.client().run(&args).expect_code(0).json();
+        (listed.thumbprint, listed.issuers)
+    };
+    let (thumbprint, before) = issuers();
+    let rotate = ["certificate", "rotate-key"];
+    fleet.client().run(&rotate).expect_code(0);
+    let renew = [
+        "certificate",
+        "renew",
+        "--all",
+        "--revoke",
+        "--output",
+        "json",
+    ];
+    let renewed: v1::OrderCertificateResponse = fleet.client().run(&renew).expect_code(0).json();
+    assert_eq!(
+        (renewed.ordered, renewed.others),
+        (vec!["shop".to_owned()], vec!["own".to_owned()])
+    );
+    wait_until_issued(&fleet, &first);
+    wait_for("key rollover and revocation complete", FLEET_TIMEOUT, || {
+        let (new_thumbprint, after) = issuers();
+        let listed = list(&fleet);
+        let is_done = new_thumbprint != thumbprint && after == before && listed.orders[0].unrevoked.is_empty();
+        is_done
+            .then_some(())
+            .ok_or_else(|| format!("{after:?}, {listed:?}"))
+    });
+    let request_counts = ["/revoke-cert", "/rollover-account-key"].map(|path| pebble.count_log_lines(path));
+    assert!(request_counts.iter().all(|count| *count > 0), "{request_counts:?}");
+}
+
+#[test]
+#[ignore = "needs root"]
+fn preflight_prevents_futile_orders_and_next_ca_is_used_on_failure() {
+    let mut fleet = Fleet::builder().prepare();
+    let outside = fleet.outside_address();
+    let knot = fleet.outside().run(|| Knot::start_on_port_53(outside));
+    let resolvers = fleet
+        .scratch()
+        .file("resolv.conf", &format!("nameserver {outside}\n"));
+    for number in fleet.node_numbers() {
+        let script = format!(
+            "mount --bind {} /etc/resolv.conf && exec \"$0\" \"$@\"",
+            resolvers.display()
+        );
+        let args = ["unshare", "-m", "sh", "-c", &script];
+        fleet.node_mut(number).settings_mut().launcher = args.map(str::to_owned).into();
+        fleet.node(number).start_agent();
+    }
+    fleet.wait_formed();
+    let rejecting_ca = FailingAcmeCa::start(fleet.outside(), outside);
+    let pebble = Pebble::start_with_resolver(
+        knot.address(),
+        fleet.outside(),
+        outside,
+        fleet.scratch(),
+        &[],
+    );
+    let _other = BackendServer::start(fleet.outside(), (outside, 80).into(), "another site");
+    knot.set_records("www", &[&format!("A {outside}")]);
+
+    let limited = format!(
+        "{{name: limited, directory: '{}', staging: '{}', ca: refusing.pem}}",
+        rejecting_ca.directory_url("limited"),
+        rejecting_ca.directory_url("staging")
+    );
+    let spec = |issuers: &[&str]| {
+        let (binds, port) = ("    binds:\n", "      - {address: node, port: 80}\n");
+        format!(
+            "{}\nfiles:\n  {}\n  refusing.pem: {:?}\ncertificates:\n  - {{names: [www.example.com], issuers: [{}]}}\n",
+            fleet
+                .spec("first")
+                .replacen(binds, &format!("{binds}{port}"), 1),
+            pebble.files_entry(),
+            rejecting_ca.ca_pem(),
+            issuers.join(", ")
+        )
+    };
+    let wait_for_problem = |message: &str| {
+        wait_for("the order reports its problem", FLEET_TIMEOUT, || {
+            let problem = list(&fleet)
+                .orders
+                .first()
+                .map(|order| order.problem.clone());
+            let problem = problem.unwrap_or_default();
+            problem.contains(message).then_some(()).ok_or(problem)
+        });
+    };
+    let renew = || {
+        let args = ["certificate", "renew", "www.example.com"];
+        fleet.client().run(&args).expect_code(0);
+    };
+    let orders = || ["limited", "staging"].map(|kind| rejecting_ca.order_count(kind));
+
+    let file = fleet.scratch().file("spec.yaml", &spec(&[&limited]));
+    let planned = fleet.client().run(&["plan", file.to_str().unwrap()]).stdout;
+    assert!(
+        planned.contains("which no node says to be its own"),
+        "{planned}"
+    );
+    fleet.apply_and_wait(1, &spec(&[&limited]));
+    wait_for_problem("no HAProxy of this fleet");
+
+    let addresses = fleet.node_numbers().into_iter();
+    let addresses = addresses.map(|number| format!("A {}", fleet.node(number).address()));
+    let addresses: Vec<_> = addresses.collect();
+    knot.set_records(
+        "www",
+        &addresses.iter().map(String::as_str).collect::<Vec<_>>(),
+    );
+    knot.set_records("@", &["CAA 0 issue \"other.test\""]);
+    renew();
+    wait_for_problem("the CAA records of example.com do not let this issuer");
+    assert_eq!(orders(), [0, 0], "no order should have been placed yet");
+
+    knot.set_records("@", &[&format!("CAA 0 issue \"{CAA_IDENTITY}\"")]);
+    renew();
+    wait_for_problem(RATE_LIMIT_DETAIL);
+    assert_eq!(orders(), [1, 0]);
+    renew();
+    wait_for("staging is tried after a failure", FLEET_TIMEOUT, || {
+        let orders = orders();
+        (orders == [1, 1])
+            .then_some(())
+            .ok_or_else(|| format!("{orders:?}"))
+    });
+
+    knot.set_records("@", &[&format!("CAA 0 issue \"{}\"", pebble::CAA_IDENTITY)]);
+    fleet.apply(1, &spec(&[&limited, &pebble.issuers_entry()]));
+    wait_for("the next ACME CA issues the certificate", FLEET_TIMEOUT, || {
+        let listed = list(&fleet);
+        let certificate_info = listed
+            .certificates
+            .first()
+            .and_then(|info| info.certificate.as_ref());
+        let issuer = certificate_info.map_or("", |certificate| certificate.issuer.as_str());
+        issuer
+            .contains("Pebble")
+            .then_some(())
+            .ok_or_else(|| format!("{listed:?}"))
+    });
+    assert_eq!(orders(), [1, 1], "the rate-limited CA must get no further orders");
+}
+
+/// The stage of an order at which the leader is killed.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum Stage {
+    /// The leader has placed the order.
+    Ordered,
+    /// The DNS-01 challenge records are published.
+    ChallengePublished,
+    /// The ACME CA has issued the certificate.
+    Issued,
+    /// The certificate is stored, and its predecessor still has to be revoked.
+    Stored,
+}
+
+#[test]
+#[ignore = "needs root"]
+fn leader_failure_wastes_at_most_one_certificate_and_leaves_no_txt_records() {
+    let mut fleet = Fleet::builder().prepare();
+    let outside = fleet.outside_address();
+    let knot = fleet.outside().run(|| Knot::start_at(outside, [].into()));
+    for number in fleet.node_numbers() {
+        let secret = fleet.scratch().file("key", TSIG_SECRET);
+        let key = format!("[dns_keys.fleet]\nsecret_file = {secret:?}");
+        fleet.node_mut(number).settings_mut().extra_sections.push(key);
+        fleet.node(number).start_agent();
+    }
+    fleet.wait_formed();
+    // Delay validation, so that the challenge records stay in DNS for a while.
+    let slow_validation = [("PEBBLE_VA_NOSLEEP", "0"), ("PEBBLE_VA_SLEEPTIME", "3")];
+    let no_authz_reuse = ("PEBBLE_AUTHZREUSE", "0");
+    let pebble = Pebble::start_with_resolver(
+        knot.address(),
+        fleet.outside(),
+        outside,
+        fleet.scratch(),
+        &[slow_validation[0], slow_validation[1], no_authz_reuse],
+    );
+    let provider = format!(
+        "{{rfc2136: {{server: \"{}\", key: fleet}}}}",
+        knot.address()
+    );
+    let spec = format!(
+        "{}\nfiles:\n  {}\ncertificates:\n  - {{name: shop, names: [example.com, '*.example.com'], zone: example.com, provider: {provider}, issuers: [{}]}}\n",
+        fleet.spec("first"),
+        pebble.files_entry(),
+        pebble.issuers_entry()
+    );
+    let stages: &[Stage] = match is_long_run() {
+        true => &[Stage::ChallengePublished, Stage::Ordered, Stage::Issued, Stage::Stored],
+        false => &[Stage::ChallengePublished],
+    };
+    let (mut previous_sha256, mut issued_before) = (String::new(), 0);
+    for stage in stages {
+        let leader = fleet.leader();
+        let count_logged = |message: &str| {
+            let log = fleet.node(leader).log_tail(usize::MAX);
+            log.matches(message).count()
+        };
+        let messages = [
+            "a certificate is ordered",
+            "the fleet has a new certificate",
+        ];
+        let [ordered, stored] = messages.map(count_logged);
+        match previous_sha256.is_empty() {
+            true => drop(fleet.apply(1, &spec)),
+            false => {
+                let renew = ["certificate", "renew", "shop", "--revoke"];
+                fleet.client().run(&renew).expect_code(0);
+            }
+        }
+        wait_until("the order reaches the stage", FLEET_TIMEOUT, || match stage {
+            Stage::Ordered => count_logged(messages[0]) > ordered,
+            Stage::ChallengePublished => !knot.txt_records().is_empty(),
+            Stage::Issued => pebble.count_log_lines("Issued certificate") > issued_before,
+            Stage::Stored => count_logged(messages[1]) > stored,
+        });
+        fleet.kill_agent(leader);
+        if *stage == Stage::ChallengePublished {
+            assert!(!knot.txt_records().is_empty(), "the leader should have died before removing the records");
+        }
+        previous_sha256 = wait_for("the next leader completes the order", FLEET_TIMEOUT, || {
+            let client = fleet.client_for(leader % 3 + 1);
+            let args = ["certificate", "list", "--output", "json"];
+            let listed = client.run(&args);
+            if listed.code != Some(0) {
+                return Err(listed.to_string());
+            }
+            let listed: v1::ListCertificatesResponse = listed.json();
+            let certificate = listed.certificates.first();
+            let certificate = certificate.and_then(|info| info.certificate.as_ref());
+            let sha256 = certificate.map_or_else(String::new, |certificate| certificate.sha256.clone());
+            let is_revoked = listed
+                .orders
+                .first()
+                .is_some_and(|order| order.unrevoked.is_empty());
+            let txt_records = knot.txt_records();
+            match ![String::new(), previous_sha256.clone()].contains(&sha256)
+                && is_revoked
+                && txt_records.is_empty()
+            {
+                true => Ok(sha256),
+                false => Err(format!("{txt_records:?}, {listed:?}")),
+            }
+        });
+        let issued = pebble.count_log_lines("Issued certificate");
+        assert!(
+            issued - issued_before <= 2,
+            "{stage:?}: {} certificates were issued",
+            issued - issued_before
+        );
+        issued_before = issued;
+        fleet.node(leader).start_agent();
+        fleet.wait_formed();
+    }
+}

@@ -1,0 +1,307 @@
+//! `hafleet adopt` on setups that differ from the distributions' defaults. Each HAProxy is either adopted, or the
+//! command explains the obstacle and its remedy before it changes anything. The agent runs under the packaged systemd
+//! unit.
+
+use std::fs;
+use std::path::Path;
+use std::time::{Duration, Instant};
+
+use hafleet_tests::site::{AgentUnit, SiteMachine, Site, Distribution};
+use hafleet_tests::{wait_for, wait_until};
+
+const WAIT_TIMEOUT: Duration = Duration::from_secs(30);
+const CONFIG: &str = "/etc/haproxy/haproxy.cfg";
+const UNIT: &str = "/units/haproxy.service";
+/// A bind followed by an ACL that refers to a file by a relative path.
+const BIND_WITH_RELATIVE_PATH: &str =
+    "\tbind :80\n\tacl blocked src -f lists/blocked.lst\n\thttp-request deny if blocked\n";
+const MASTER_SOCKET: &str = "/run/haproxy-master.sock";
+
+/// Returns the state of the server `site2`, as HAProxy reports it on hafleet's runtime socket.
+fn site2_state(machine: &SiteMachine) -> String {
+    machine.server_state(&machine.hafleet_socket(CONFIG), "site2")
+}
+
+/// Waits until `hafleet status` reports the node's HAProxy as up.
+fn wait_up(machine: &SiteMachine) {
+    wait_for("status reports HAProxy as up", WAIT_TIMEOUT, || {
+        let status = machine.hafleet(&["status"]);
+        match status.code == Some(0) && status.text.contains(" up 2.") {
+            true => Ok(()),
+            false => Err(status.text),
+        }
+    });
+}
+
+/// Merges the adopted configuration into a spec and applies a change, so that the agent rewrites haproxy.cfg.
+fn merge_and_change_spec(machine: &SiteMachine) {
+    machine
+        .hafleet(&["adopt", "--merge", "--yes"])
+        .expect_code(0);
+    let spec = machine.hafleet(&["spec", "get"]).expect_code(0).text;
+    let changed = spec.replace("50000", "40000");
+    assert_ne!(spec, changed);
+    machine.systemd.write("/root/spec.yaml", &changed);
+    let applied = machine.hafleet(&["apply", "/root/spec.yaml", "--wait", "20s"]);
+    applied.expect_code(0).expect_output(&["runs on"]);
+}
+
+#[test]
+#[ignore = "needs root"]
+fn adoption_preserves_maintenance_via_any_admin_interface() {
+    let site = Site::new();
+    let config_with = |global: &str, rest: &str| {
+        format!("global\n\tmaxconn 500\n{global}\n{}{rest}", Site::haproxy_config())
+    };
+    let stats_page = "listen stats\n\tbind 127.0.0.1:9000\n\tstats uri /\n\tstats auth ada:pw\n\tstats admin if TRUE\n";
+    let tcp_socket = "\tstats socket ipv4@127.0.0.1:9999 level admin\n";
+    let maint_via_page = "id=$(curl -sfu ada:pw 'localhost:9000/;csv' | awk -F, '$1 == \"site\" && $2 == \"site2\" {print $28}') && \
+                   curl -su ada:pw -o /dev/null -d \"s=site2&action=maint&b=%23$id\" localhost:9000/";
+    let maint_via_tcp = "exec 3<>/dev/tcp/127.0.0.1/9999 && echo 'set server site/site2 state maint' >&3 && cat <&3";
+    let Some(machine) =
+        site.boot_with_haproxy_and_agent_unit(1, Distribution::Debian, &[("haproxy/haproxy.cfg", &config_with("", ""))])
+    else {
+        return;
+    };
+    machine.hafleet(&["init", "--fleet", "shop"]).expect_code(0);
+
+    // The state is read from the master socket of Debian's unit.
+    let response = machine.runtime_command(MASTER_SOCKET, "@1 set server site/site2 state maint");
+    assert_eq!(response.trim(), "");
+    let stays_in_maint = "Server site/site2 is in maintenance, and stays so.";
+    let as_before = "HAProxy serves as before on port 80; 2 of 2 servers are as they were.";
+    let adopted = machine.hafleet(&["adopt", "--yes"]).expect_code(0);
+    adopted.expect_output(&[stays_in_maint, as_before]);
+    assert_eq!(site2_state(&machine), "MAINT");
+    let undone = machine.hafleet(&["adopt", "--undo", "--yes"]);
+    undone.expect_code(0);
+    let stat = machine.runtime_command(MASTER_SOCKET, "@1 show stat");
+    assert!(
+        stat.contains("site,site2,") && stat.contains(",MAINT,"),
+        "{stat}"
+    );
+
+    machine.run("mkdir", &["-p", "/etc/haproxy/conf.d"]);
+    machine.systemd.write(UNIT, &Distribution::RedHat.unit());
+    machine.systemd.systemctl_checked(&["daemon-reload"]);
+    for (config, maint_command) in [(config_with(tcp_socket, ""), maint_via_tcp), (config_with("", stats_page), maint_via_page)] {
+        machine.systemd.write(CONFIG, &config);
+        machine.systemd.systemctl_checked(&["restart", "haproxy.service"]);
+        site.wait_served(&machine);
+        machine.run("bash", &["-c", maint_command]).expect_code(0);
+        let adopted = machine.hafleet(&["adopt", "--yes"]).expect_code(0);
+        adopted.expect_output(&[stays_in_maint, "HAProxy serves as before"]);
+        assert_eq!(site2_state(&machine), "MAINT", "{config}");
+        if maint_command == maint_via_tcp {
+            machine
+                .hafleet(&["adopt", "--undo", "--yes"])
+                .expect_code(0);
+        }
+    }
+
+    // `hafleet server ready` returns the server to service, even while the node has a node-local configuration.
+    wait_up(&machine);
+    let ready = machine.hafleet(&["server", "ready", "site/site2", "--wait"]);
+    ready
+        .expect_code(0)
+        .expect_output(&["site/site2 is back in service;"]);
+    wait_until("the server is up", WAIT_TIMEOUT, || site2_state(&machine) == "UP");
+    machine
+        .hafleet(&["adopt", "--merge", "--yes"])
+        .expect_code(0);
+    assert_eq!(site2_state(&machine), "UP");
+
+    // The original haproxy.cfg cannot express the override, so `--undo` lists the affected server.
+    machine
+        .hafleet(&["server", "maint", "site/site2", "--yes", "--wait"])
+        .expect_code(0);
+    let undone = machine.hafleet(&["adopt", "--undo", "--yes"]);
+    undone
+        .expect_code(0)
+        .expect_output(&["Out of service now: site/site2."]);
+
+    // If no socket responds, the dry run warns that server states are unknown.
+    let unix_socket = "\tstats socket /run/haproxy/admin.sock level admin\n";
+    machine.systemd.write(CONFIG, &config_with(unix_socket, ""));
+    machine.systemd.systemctl_checked(&["restart", "haproxy.service"]);
+    site.wait_served(&machine);
+    machine.run("rm", &["/run/haproxy/admin.sock"]);
+    let dry_run = machine.hafleet(&["adopt", "--dry-run"]).expect_code(0);
+    dry_run.expect_output(&["does not say in which state its servers are"]);
+}
+
+#[test]
+#[ignore = "needs root"]
+fn adopts_haproxy_started_by_an_init_script_under_load() {
+    const SCRIPT: &str = "/etc/init.d/haproxy";
+    if !Path::new(SCRIPT).exists() {
+        eprintln!("skipped: {SCRIPT} does not exist");
+        return;
+    }
+    let site = Site::new();
+    let config = "global\n\tchroot /var/lib/haproxy\n\tstats socket /run/haproxy/admin.sock level admin\n\tuser haproxy\n\t\
+                group haproxy\n\tdaemon\n\n"
+        .to_owned()
+        + &Site::haproxy_config();
+    let files = [("haproxy/haproxy.cfg", config.as_str())];
+    let Some(machine) = site.boot_with_services(1, &[("none.service", "", &files)]) else {
+        return;
+    };
+    // Programs detect systemd by this directory (sd_booted(3)).
+    machine
+        .run("rm", &["-r", "/run/systemd/system"])
+        .expect_code(0);
+    machine.run(SCRIPT, &["start"]).expect_code(0);
+    site.wait_served(&machine);
+    machine.hafleet(&["init", "--fleet", "shop"]).expect_code(0);
+
+    let load = site.start_load(&[&machine], 300);
+    let adopted = machine.hafleet(&["adopt", "--yes"]).expect_code(0);
+    adopted.expect_output(&["HAProxy serves as before on port 80; 2 of 2 servers are as they were."]);
+    load.stop_expecting_no_errors();
+
+    // A manually started agent finds HAProxy in the desired state, and does not reload it.
+    let serving_process = machine.haproxy_pid(&machine.hafleet_socket(CONFIG));
+    let start = "setsid hafleet agent >/run/hafleet.log 2>&1 </dev/null & echo $!";
+    let agent = machine.run("sh", &["-c", start]).expect_code(0);
+    wait_up(&machine);
+    assert_eq!(
+        machine.haproxy_pid(&machine.hafleet_socket(CONFIG)),
+        serving_process
+    );
+    merge_and_change_spec(&machine);
+    let rejected = machine.hafleet(&["adopt", "--undo", "--yes"]);
+    rejected
+        .expect_code(3)
+        .expect_output(&["agent runs here: stop it first"]);
+    let stop_agent = format!(
+        "kill {0} && while kill -0 {0} 2>/dev/null; do sleep 0.1; done",
+        agent.text.trim()
+    );
+    machine.run("sh", &["-c", &stop_agent]).expect_code(0);
+    machine
+        .hafleet(&["adopt", "--undo", "--yes"])
+        .expect_code(0);
+    assert_eq!(machine.read(CONFIG), config);
+    site.wait_served(&machine);
+}
+
+#[test]
+#[ignore = "needs root"]
+fn symlinked_config_with_relative_paths_stays_a_symlink() {
+    const LINK_TARGET: &str = "/home/ada/lb/haproxy.cfg";
+    let site = Site::new();
+    let serving = Site::haproxy_config();
+    let Some(machine) = site.boot_with_haproxy_and_agent_unit(1, Distribution::Debian, &[("haproxy/haproxy.cfg", &serving)])
+    else {
+        return;
+    };
+    let original = serving.replace("\tbind :80\n", BIND_WITH_RELATIVE_PATH);
+    let head =
+        b"# This file is managed by Puppet.\n# Gr\xf6\xdfe\nglobal\n\tdefault-path config\n\n";
+    let original = [head.as_slice(), original.as_bytes()].concat();
+    machine
+        .systemd
+        .write("/etc/haproxy/lists/blocked.lst", "192.0.2.66\n");
+    let target = machine.systemd.host_path(LINK_TARGET);
+    fs::create_dir_all(target.parent().expect("a directory")).expect("a directory");
+    fs::write(&target, &original).expect("a file");
+    machine.run("ln", &["-sf", LINK_TARGET, CONFIG]).expect_code(0);
+    machine.systemd.systemctl_checked(&["restart", "haproxy.service"]);
+    site.wait_served(&machine);
+    let is_link = || {
+        let link = machine.run("readlink", &[CONFIG]);
+        link.text.trim() == LINK_TARGET
+    };
+
+    machine.hafleet(&["init", "--fleet", "shop"]).expect_code(0);
+    let adopted = machine.hafleet(&["adopt", "--yes"]).expect_code(0);
+    adopted.expect_output(&[
+        "/etc/haproxy/haproxy.cfg is a link, and stays one",
+        "Puppet writes /home/ada/lb/haproxy.cfg, as its first lines say",
+        "HAProxy serves as before",
+    ]);
+    assert!(is_link());
+    wait_up(&machine);
+    merge_and_change_spec(&machine);
+    assert!(machine.read(LINK_TARGET).starts_with("# Generated by hafleet"));
+
+    // Puppet overwrites the file. HAProxy serves Puppet's version until the agent restores its own.
+    fs::write(&target, &original).expect("a file");
+    machine.systemd.systemctl_checked(&["reload", "haproxy.service"]);
+    let started = Instant::now();
+    wait_for("the generated file is restored", WAIT_TIMEOUT, || {
+        let status = machine.hafleet(&["status"]).text;
+        assert!(
+            status.contains(" up 2."),
+            "after {:?}: {status}",
+            started.elapsed()
+        );
+        match machine.read(LINK_TARGET).starts_with("# Generated by hafleet") {
+            true => Ok(()),
+            false => Err(status),
+        }
+    });
+
+    machine
+        .hafleet(&["adopt", "--undo", "--yes"])
+        .expect_code(0);
+    assert!(is_link());
+    assert_eq!(fs::read(&target).expect("a file"), original);
+    site.wait_served(&machine);
+}
+
+#[test]
+#[ignore = "needs root"]
+fn adopts_a_config_directory_and_a_non_root_unit() {
+    let site = Site::new();
+    let unit = "[Unit]\nDefaultDependencies=no\n[Service]\nType=notify\nUser=haproxy\nAmbientCapabilities=CAP_NET_BIND_SERVICE\n\
+                WorkingDirectory=/etc/haproxy\nExecStart=/usr/sbin/haproxy -Ws -f conf.d\nExecReload=/bin/kill -USR2 $MAINPID\nKillMode=mixed\n\
+                SuccessExitStatus=143\n";
+    let serving = Site::haproxy_config();
+    let (defaults, sections) = serving.split_at(serving.find("frontend").expect("a frontend"));
+    // The path is relative to HAProxy's working directory.
+    let sections = sections.replace("\tbind :80\n", BIND_WITH_RELATIVE_PATH);
+    let files = [
+        ("haproxy/conf.d/10-defaults.cfg", defaults),
+        ("haproxy/conf.d/20-site.cfg", &sections),
+        ("haproxy/lists/blocked.lst", "192.0.2.66\n"),
+    ];
+    let agent_unit = AgentUnit::new(&std::collections::BTreeMap::new());
+    let (agent_files, haproxy_service) = (agent_unit.files(), ("haproxy.service", unit, files.as_slice()));
+    let Some(machine) = site.boot_with_services(1, &[haproxy_service, agent_unit.service(&agent_files)]) else {
+        return;
+    };
+    machine.systemd.systemctl_checked(&["start", "haproxy.service"]);
+    site.wait_served(&machine);
+    machine.hafleet(&["init", "--fleet", "shop"]).expect_code(0);
+
+    let remedy = "chown haproxy /var/lib/haproxy";
+    let rejected = machine.hafleet(&["adopt", "--yes"]).expect_code(3);
+    rejected.expect_output(&[
+        "it runs as haproxy, and /var/lib/haproxy belongs to root",
+        remedy,
+    ]);
+    machine.run("sh", &["-c", remedy]).expect_code(0);
+    let load = site.start_load(&[&machine], 300);
+    let adopted = machine.hafleet(&["adopt", "--yes"]).expect_code(0);
+    adopted.expect_output(&[
+        "HAProxy reads each *.cfg in /etc/haproxy/conf.d",
+        "HAProxy serves as before on port 80",
+    ]);
+    wait_up(&machine);
+    merge_and_change_spec(&machine);
+
+    // HAProxy's user can read the files that the agent writes next to the configuration.
+    let import = "cat /etc/haproxy/conf.d/*.before-hafleet > /root/own.cfg && hafleet spec import /root/own.cfg > /root/spec.yaml";
+    machine.run("sh", &["-c", import]).expect_code(0);
+    let applied = machine.hafleet(&["apply", "/root/spec.yaml", "--wait", "20s"]);
+    applied.expect_code(0).expect_output(&["runs on"]);
+    machine
+        .hafleet(&["adopt", "--undo", "--yes"])
+        .expect_code(0);
+    load.stop_expecting_no_errors();
+    for (path, text) in files {
+        assert_eq!(machine.read(&format!("/etc/{path}")), text);
+    }
+}

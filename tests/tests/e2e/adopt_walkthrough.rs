@@ -1,0 +1,210 @@
+//! The adoption walkthrough: three load balancers that already serve traffic become a fleet, under load. The test
+//! prints the transcript that the manual shows.
+
+use std::fs;
+use std::time::{Duration, Instant};
+
+use hafleet_tests::certificate::TestCertificate;
+use hafleet_tests::site::{SiteMachine, MachineOutput, Site, Distribution};
+use hafleet_tests::keep_alive::KeepAliveClients;
+use hafleet_tests::scratch::ScratchDir;
+use hafleet_tests::{host, wait_for};
+
+const WAIT_TIMEOUT: Duration = Duration::from_secs(30);
+const GLOBAL: &str = "global\n\tlog /dev/log\tlocal0\n\tchroot /var/lib/haproxy\n\t\
+                      stats socket /run/haproxy/admin.sock mode 660 level admin\n\tuser haproxy\n\tgroup haproxy\n\tdaemon\n\n";
+/// The page of the manual that contains the transcript.
+const MANUAL_PAGE: &str = "docs/src/existing.md";
+
+/// The commands that the test ran, with their machines and their output.
+#[derive(Default)]
+struct Transcript {
+    text: String,
+    commands: Vec<String>,
+    command_time: Duration,
+}
+
+impl Transcript {
+    /// Runs `line` on `machine`, expects the exit status `code`, and records the output.
+    #[track_caller]
+    fn run(&mut self, machine: &SiteMachine, line: &str, code: i32) -> MachineOutput {
+        self.run_with_input(machine, line, "", code)
+    }
+
+    /// Like [`Self::run`], but enters `input` at the command's prompt. The input is left out of the transcript.
+    #[track_caller]
+    fn run_with_input(&mut self, machine: &SiteMachine, line: &str, input: &str, code: i32) -> MachineOutput {
+        let script = match input {
+            "" => format!("cd /root && {line}"),
+            input => format!("cd /root && echo '{input}' | script -qec '{line}' /dev/null"),
+        };
+        let output = machine.run("sh", &["-c", &script]).expect_code(code);
+        let mut displayed = output.text.clone();
+        if !input.is_empty() {
+            displayed = displayed.replace(input, "").replace("on lb1: ", "on lb1: …\n");
+        }
+        let command = format!("{}# {line}", machine.name);
+        self.text
+            .push_str(&format!("{command}\n{}", without_progress(&displayed)));
+        self.commands.push(command);
+        self.command_time += output.elapsed;
+        output
+    }
+}
+
+/// Removes the progress lines from a command's output.
+fn without_progress(text: &str) -> String {
+    const PROGRESS_MARKERS: [&str; 4] = [
+        "looks for its fleet",
+        "waiting for",
+        "run it",
+        "watching the health",
+    ];
+    let lines = text.split(['\r', '\n']);
+    let lines = lines.map(|line| line.trim_start_matches("\u{1b}[2K").trim_end());
+    let final_lines =
+        lines.filter(|line| !line.is_empty() && !PROGRESS_MARKERS.iter().any(|marker| line.contains(marker)));
+    final_lines.map(|line| format!("{line}\n")).collect()
+}
+
+/// Joins `joining` to the fleet of `member`.
+fn join(transcript: &mut Transcript, member: &SiteMachine, joining: &SiteMachine) -> MachineOutput {
+    let token = transcript
+        .run(member, "hafleet node token", 0)
+        .text
+        .trim()
+        .to_owned();
+    let token_prefix: String = token.chars().take(24).collect();
+    transcript.text = transcript.text.replace(&token, &format!("{token_prefix}…"));
+    transcript.run_with_input(joining, "hafleet init --join lb1", &token, 0)
+}
+
+#[test]
+#[ignore = "needs root"]
+fn three_serving_load_balancers_become_a_fleet() {
+    let site = Site::new();
+    let standard = GLOBAL.to_owned() + &Site::haproxy_config();
+    let shorter_timeout = standard.replace("timeout server  50000", "timeout server  30000");
+    // Differences in whitespace must not count as differences in the configuration.
+    let reindented = standard.replace('\t', "    ") + "\n";
+    let mut machines = Vec::new();
+    for (number, text) in [(1, &standard), (2, &shorter_timeout), (3, &reindented)] {
+        let files = [("haproxy/haproxy.cfg", text.as_str())];
+        let machine = match number {
+            // lb3 has the package installed; the others have only the binary.
+            3 => site.boot_with_haproxy_and_agent_unit(number, Distribution::Debian, &files),
+            _ => site.boot_with_haproxy(number, Distribution::Debian, &files),
+        };
+        let Some(machine) = machine else {
+            return;
+        };
+        machines.push(machine);
+    }
+    let Some(lb4) = site.boot_with_services(4, &[]) else {
+        return;
+    };
+    lb4.run("mkdir", &["-p", "/run/haproxy"]);
+    let [lb1, lb2, lb3] = machines.as_slice() else {
+        return;
+    };
+    let scratch = ScratchDir::new();
+    let certificate = TestCertificate::generate(
+        scratch.directory("tls"),
+        "www.shop.example",
+        "ec:prime256v1",
+    );
+    let pem = certificate.pem();
+    lb1.systemd.write("/root/site.pem", &pem);
+
+    let started = Instant::now();
+    let load = site.start_load(&[lb1, lb2, lb3], 300);
+    let mut transcript = Transcript::default();
+    transcript.run(lb1, "hafleet init --fleet shop", 0);
+    transcript.run(lb1, "hafleet adopt --yes", 0);
+    for other in [lb2, lb3] {
+        join(&mut transcript, lb1, other);
+        transcript.run(other, "hafleet adopt --yes", 0);
+    }
+    let merged = transcript.run(lb1, "hafleet adopt --merge", 0);
+    merged.expect_output(&[
+        "lb1, lb2 and lb3 have one configuration, but for 1 place",
+        "None was reloaded",
+    ]);
+    transcript.run(lb1, "hafleet adopt --settle 1=lb1", 0);
+
+    transcript.run(
+        lb1,
+        "hafleet certificate put www.shop.example.pem site.pem",
+        0,
+    );
+    transcript.run(
+        lb1,
+        "hafleet spec import /etc/haproxy/haproxy.cfg.before-hafleet > shop.yaml",
+        0,
+    );
+    let tls = "sed -i '/^    port: 80$/a\\  - port: 443\\n    tls: {certificates: [www.shop.example.pem]}' shop.yaml";
+    transcript.run(lb1, tls, 0);
+    transcript
+        .run(lb1, "hafleet apply shop.yaml --wait 30s", 0)
+        .expect_output(&["runs on 3 nodes"]);
+    join(&mut transcript, lb1, &lb4);
+    site.wait_served(&lb4);
+
+    let keep_alive_clients = KeepAliveClients::start(&site.outside, lb2.http_address(), 4, Duration::from_millis(20));
+    transcript.run(lb1, "hafleet node drain lb2", 0);
+    // The mechanism that directs clients to lb2 notices the drain, and the clients disconnect.
+    let keep_alive_clients = keep_alive_clients.stop();
+    let outcome = load.stop();
+    assert_eq!(outcome.failed(), 0, "{outcome}");
+    assert!(keep_alive_clients.errors.is_empty() && keep_alive_clients.requests > 0, "{keep_alive_clients:?}");
+    let load = site.start_load(&[lb1, lb3, &lb4], 300);
+    transcript.run(lb2, "systemctl restart haproxy", 0);
+    site.wait_served(lb2);
+    transcript.run(lb1, "hafleet node undrain lb2", 0);
+    let outcome = load.stop();
+    assert_eq!(outcome.failed(), 0, "{outcome}");
+
+    transcript.run(lb1, "sed 's/port: 800/port: 900/' shop.yaml > bad.yaml", 0);
+    let bad = transcript.run(lb1, "hafleet apply bad.yaml --wait 30s", 1);
+    let rollback_command = bad
+        .text
+        .lines()
+        .find_map(|line| line.strip_prefix("to roll back: "));
+    let rollback_command = rollback_command.unwrap_or_else(|| panic!("{}", bad.text)).to_owned();
+    transcript.run(lb1, &rollback_command, 0);
+    for machine in machines.iter().chain([&lb4]) {
+        site.wait_served(machine);
+    }
+    wait_for("all nodes are live and no server is down", WAIT_TIMEOUT, || {
+        let status = lb1.hafleet(&["status"]);
+        match status.text.contains("4 of 4 live") && !status.text.contains("is down") {
+            true => Ok(()),
+            false => Err(status.text),
+        }
+    });
+    transcript.run(lb1, "hafleet status", 0);
+
+    eprintln!("{}", transcript.text);
+    eprintln!(
+        "{} commands took {:?} of {:?} in total",
+        transcript.commands.len(),
+        transcript.command_time,
+        started.elapsed()
+    );
+    assert!(transcript.commands.len() <= 25, "{:#?}", transcript.commands);
+    assert!(started.elapsed() < Duration::from_secs(120));
+    if let Some(file) = std::env::var_os("HAFLEET_TRANSCRIPT") {
+        fs::write(file, &transcript.text).expect("the transcript");
+    }
+    let page = fs::read_to_string(host::repository_root().join(MANUAL_PAGE)).expect("the manual page is readable");
+    let mut rest = page.as_str();
+    for command in &transcript.commands {
+        // The revision to roll back to depends on the number of elections.
+        let command = command
+            .split_once(" rollback ")
+            .map_or(command.as_str(), |(prefix, _)| prefix);
+        let offset = rest.find(command);
+        let offset = offset.unwrap_or_else(|| panic!("{MANUAL_PAGE} lacks `{command}` at this position"));
+        rest = &rest[offset + command.len()..];
+    }
+}

@@ -1,0 +1,353 @@
+//! A fixture that compares the problems that a fleet reports with the injected faults and their effect on clients.
+
+use std::cell::{Cell, RefCell};
+use std::collections::{BTreeMap, BTreeSet};
+use std::process::Command;
+use std::time::Duration;
+
+use hafleet_api::v1::problem::Level;
+use hafleet_tests::backend::BackendServer;
+use hafleet_tests::fleet::FLEET_TIMEOUT;
+use hafleet_tests::knot::Knot;
+use hafleet_tests::prometheus::{AlertTiming, Prometheus};
+use hafleet_tests::request::http_get_from;
+use hafleet_tests::{CliClient, Fleet, is_long_run, wait_for};
+use serde_json::Value;
+
+/// The time within which a problem must be reported, unless its section in the manual gives a reason for a longer
+/// delay.
+pub(crate) const DEFAULT_REPORT_TIMEOUT: Duration = Duration::from_secs(15);
+
+/// Removes the cause of a problem.
+pub(crate) type Undo<'s> = Box<dyn FnOnce() + 's>;
+
+/// Causes a problem.
+type Trigger = for<'s> fn(&'s Fixture<'_>) -> Undo<'s>;
+
+/// The test case for one problem in `docs/src/problems.md`.
+pub(crate) struct Scenario {
+    /// The problem ID, which is also the heading of its section.
+    pub(crate) id: &'static str,
+    timeout: Duration,
+    has_client_impact: fn(&Fixture<'_>) -> bool,
+    trigger: Trigger,
+}
+
+/// Creates a scenario with the default timeout. Client impact is measured on port 8080 of every node.
+pub(crate) const fn scenario(id: &'static str, trigger: Trigger) -> Scenario {
+    Scenario {
+        id,
+        timeout: DEFAULT_REPORT_TIMEOUT,
+        has_client_impact: |fixture| fixture.fails_on_any_node(8080),
+        trigger,
+    }
+}
+
+impl Scenario {
+    /// Sets the time within which the problem must be reported.
+    pub(crate) const fn with_timeout(self, timeout: Duration) -> Self {
+        Self { timeout, ..self }
+    }
+
+    /// Sets the probe that determines whether the affected clients get errors.
+    pub(crate) const fn with_client_probe(self, probe: fn(&Fixture<'_>) -> bool) -> Self {
+        Self { has_client_impact: probe, ..self }
+    }
+}
+
+/// A monitored fleet that returns to a healthy state between scenarios.
+pub(crate) struct Fixture<'f> {
+    pub(crate) fleet: &'f Fleet,
+    pub(crate) prometheus: Prometheus<'f>,
+    /// The spec of the healthy fleet.
+    pub(crate) spec: String,
+    servers: RefCell<BTreeMap<u16, BackendServer>>,
+    /// Backends that scenarios have appended to the spec, by name.
+    extra_backends: RefCell<BTreeMap<&'static str, String>>,
+    /// Additional `agent.toml` text, by node number.
+    extra_config: RefCell<BTreeMap<usize, Vec<String>>>,
+    /// The DNS server, if the spec has DNS records.
+    pub(crate) knot: RefCell<Option<Knot>>,
+    /// The node whose agent is currently down and must not be queried.
+    pub(crate) stopped_node: Cell<Option<usize>>,
+}
+
+/// An interface through which users learn of a problem.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+enum Channel {
+    Status,
+    Check,
+    Metric,
+    Dashboard,
+}
+
+impl Channel {
+    /// All channels, fastest first.
+    const ALL: [Self; 4] = [Self::Status, Self::Metric, Self::Dashboard, Self::Check];
+}
+
+impl<'f> Fixture<'f> {
+    /// Starts external servers on `ports`, applies `spec`, and waits until Prometheus sees a healthy fleet.
+    pub(crate) fn start(fleet: &'f Fleet, spec: String, ports: &[u16]) -> Self {
+        let servers = ports
+            .iter()
+            .copied()
+            .zip(fleet.start_servers(ports.iter().copied()));
+        let fixture = Self {
+            fleet,
+            prometheus: Prometheus::start(fleet, AlertTiming::Shortened),
+            servers: RefCell::new(servers.collect()),
+            extra_backends: RefCell::default(),
+            extra_config: RefCell::default(),
+            knot: RefCell::default(),
+            stopped_node: Cell::new(None),
+            spec,
+        };
+        fleet.apply_and_wait(1, &fixture.spec);
+        let count = fleet.node_numbers().len();
+        fixture
+            .prometheus
+            .wait_series("all agents are scraped", "up == 1", count);
+        fixture.wait_until_healthy();
+        fixture
+    }
+
+    /// Triggers all `scenarios` together, then reverts them. Each problem must appear in every channel, fire one alert,
+    /// and clear when its cause is removed.
+    pub(crate) fn verify(&self, scenarios: &[Scenario]) {
+        let undo: Vec<_> = scenarios.iter().map(|scenario| (scenario.trigger)(self)).collect();
+        self.assert_reported(scenarios);
+        undo.into_iter().rev().for_each(|undo| undo());
+        self.wait_until_healthy();
+    }
+
+    fn assert_reported(&self, scenarios: &[Scenario]) {
+        let all_channels = |scenario: &Scenario| Channel::ALL.map(|channel| (scenario.id, channel));
+        let mut pending: BTreeSet<_> = scenarios.iter().flat_map(all_channels).collect();
+        let mut levels = BTreeMap::new();
+        let timeout = scenarios.iter().map(|scenario| scenario.timeout).max();
+        // Allow extra time in short runs, where other tests use half of the machine.
+        let limit = timeout.unwrap_or(DEFAULT_REPORT_TIMEOUT) * if is_long_run() { 1 } else { 2 };
+        wait_for("every channel reports the problems", limit, || {
+            let problems = self.status_problems()?;
+            for (id, (level, _)) in &problems {
+                levels.insert(id.clone(), *level);
+            }
+            // Informational problems have no alert and do not appear on the dashboard.
+            pending.retain(|(id, channel)| {
+                let is_exempt = matches!(channel, Channel::Metric | Channel::Dashboard);
+                !is_exempt || levels.get(*id) != Some(&Level::Information)
+            });
+            let channels: BTreeSet<_> = pending.iter().map(|(_, channel)| *channel).collect();
+            for channel in channels {
+                let reported = self.reported_ids(channel, &problems);
+                pending.retain(|(id, pending_channel)| *pending_channel != channel || !reported.contains(*id));
+            }
+            match pending.is_empty() {
+                true => Ok(()),
+                false => Err(format!("{pending:?} are missing in {problems:?}")),
+            }
+        });
+        for scenario in scenarios {
+            let is_critical = levels.get(scenario.id) == Some(&Level::Critical);
+            assert_eq!(
+                (scenario.has_client_impact)(self),
+                is_critical,
+                "{}: a problem must be critical exactly when clients get errors",
+                scenario.id
+            );
+        }
+        self.wait_for_matching_alerts();
+    }
+
+    /// Waits until there is exactly one alert per problem, with the same severity.
+    pub(crate) fn wait_for_matching_alerts(&self) {
+        wait_for("each problem has one alert", FLEET_TIMEOUT, || {
+            let severities = |expression: &str| {
+                let series = self.prometheus.series(expression).into_iter();
+                let severity = |sample: Value| sample["metric"]["severity"].as_str().map(str::to_owned);
+                let mut severities: Vec<_> = series.map(severity).collect();
+                severities.sort();
+                severities
+            };
+            let problems = severities("hafleet:problem");
+            let alerts = severities("ALERTS{alertstate=\"firing\"}");
+            match problems == alerts {
+                true => Ok(()),
+                false => Err(format!(
+                    "{:#?} for {:#?}",
+                    self.prometheus.series("ALERTS"),
+                    self.prometheus.series("hafleet:problem")
+                )),
+            }
+        });
+    }
+
+    /// Waits until no channel reports a problem and no alert is active.
+    pub(crate) fn wait_until_healthy(&self) {
+        wait_for("the fleet is healthy", FLEET_TIMEOUT, || {
+            let problems = self.status_problems()?;
+            for channel in Channel::ALL {
+                let reported = self.reported_ids(channel, &problems);
+                if !reported.is_empty() {
+                    return Err(format!("{channel:?}: {reported:?} {problems:?}"));
+                }
+            }
+            match self.prometheus.series("ALERTS") {
+                firing if firing.is_empty() => Ok(()),
+                firing => Err(format!("{firing:?}")),
+            }
+        });
+    }
+
+    /// Returns the problems in the fleet's status by ID, each with its level and one of its messages.
+    fn status_problems(&self) -> Result<BTreeMap<String, (Level, String)>, String> {
+        let status = self.client().status()?;
+        let problems = status.problems.into_iter();
+        let problems = problems.map(|problem| (problem.id.clone(), (problem.level(), problem.sentence)));
+        Ok(problems.collect())
+    }
+
+    /// Returns the IDs that `channel` reports. The dashboard is searched for the messages of `problems`.
+    fn reported_ids(&self, channel: Channel, problems: &BTreeMap<String, (Level, String)>) -> BTreeSet<String> {
+        let id = |value: &Value| value["id"].as_str().map(str::to_owned);
+        match channel {
+            Channel::Status => problems.keys().cloned().collect(),
+            Channel::Check => {
+                let check = self.client().run(&["check", "health", "--output", "json"]);
+                let check: Value = serde_json::from_str(&check.stdout).unwrap_or_default();
+                let problems = check["problems"].as_array().into_iter().flatten();
+                problems.filter_map(id).collect()
+            }
+            Channel::Metric => {
+                let series = self.prometheus.series("hafleet:problem");
+                series.iter().filter_map(|value| id(&value["metric"])).collect()
+            }
+            Channel::Dashboard => {
+                let page = self.dashboard_page();
+                let shown = problems.iter();
+                let shown = shown.filter(|(_, (_, sentence))| page.contains(sentence));
+                shown.map(|(id, _)| id.clone()).collect()
+            }
+        }
+    }
+
+    /// Fetches the dashboard's overview page and decodes its HTML entities.
+    fn dashboard_page(&self) -> String {
+        let identity = self.fleet.ca().directory().with_file_name("ada");
+        let number = self.running_nodes()[0];
+        let mut curl = Command::new("curl");
+        curl.args(["-sk", "--max-time", "10", "--cert"]);
+        curl.arg(identity.join("cert.pem")).arg("--key");
+        curl.arg(identity.join("key.pem"));
+        curl.arg(format!(
+            "https://{}:7443/fleet",
+            self.fleet.node(number).address()
+        ));
+        let page = self.fleet.client().run_command(curl).stdout;
+        page.replace("&quot;", "\"")
+            .replace("&lt;", "<")
+            .replace("&gt;", ">")
+            .replace("&amp;", "&")
+    }
+
+    fn running_nodes(&self) -> Vec<usize> {
+        match self.stopped_node.get() {
+            Some(stopped) => self.fleet.all_except(&[stopped]),
+            None => self.fleet.node_numbers(),
+        }
+    }
+
+    /// Returns an admin client that connects only to running agents.
+    pub(crate) fn client(&self) -> CliClient<'_> {
+        self.fleet.client_as("ada", &self.running_nodes())
+    }
+
+    /// Returns whether a request to `port` fails on any of the nodes `numbers`.
+    pub(crate) fn fails_on(&self, numbers: &[usize], port: u16) -> bool {
+        let timeout = Duration::from_secs(2);
+        let has_failure = |number: &usize| {
+            let address = (self.fleet.node(*number).address(), port).into();
+            (0..4).any(|_| http_get_from(self.fleet.outside(), address, timeout).is_err())
+        };
+        numbers.iter().any(has_failure)
+    }
+
+    /// Returns whether a request to `port` fails on any node.
+    pub(crate) fn fails_on_any_node(&self, port: u16) -> bool {
+        self.fails_on(&self.fleet.node_numbers(), port)
+    }
+
+    pub(crate) fn stop_server<'s>(&'s self, port: u16) -> Undo<'s> {
+        self.servers.borrow_mut().remove(&port);
+        Box::new(move || {
+            let started = self.fleet.start_servers([port]).remove(0);
+            self.servers.borrow_mut().insert(port, started);
+        })
+    }
+
+    /// Appends `config` to the `agent.toml` of node `number` and restarts its agent.
+    pub(crate) fn add_agent_config<'s>(&'s self, number: usize, config: String) -> Undo<'s> {
+        let mut parts = self.extra_config.borrow_mut();
+        parts.entry(number).or_default().push(config.clone());
+        drop(parts);
+        self.restart(number);
+        Box::new(move || {
+            let mut parts = self.extra_config.borrow_mut();
+            parts
+                .entry(number)
+                .or_default()
+                .retain(|part| *part != config);
+            drop(parts);
+            self.restart(number);
+        })
+    }
+
+    fn restart(&self, number: usize) {
+        let node = self.fleet.node(number);
+        let mut settings = node.settings().clone();
+        let parts = self.extra_config.borrow().get(&number).cloned();
+        settings.extra_sections.extend(parts.unwrap_or_default());
+        node.terminate_agent();
+        node.start_agent_with(&settings);
+        // An agent that has only just started cannot announce a graceful shutdown yet.
+        self.fleet.wait_formed();
+    }
+
+    /// Runs `command_line` in the network namespace of node `number`.
+    pub(crate) fn run_on_node(&self, number: usize, command_line: &str) {
+        let mut args = command_line.split(' ');
+        let mut command = Command::new(args.next().unwrap_or_default());
+        let client = CliClient {
+            namespace: Some(self.fleet.node(number).namespace()),
+            ..self.fleet.client()
+        };
+        command.args(args);
+        client.run_command(command).expect_code(0);
+    }
+
+    /// Runs `hafleet` with `args` and asserts that it succeeds.
+    pub(crate) fn run(&self, args: &str) {
+        let args: Vec<_> = args.split(' ').collect();
+        self.client().run(&args).expect_code(0);
+    }
+
+    /// Appends the backend `name`, defined by `text`, to the spec.
+    pub(crate) fn add_backend<'s>(&'s self, name: &'static str, text: &str) -> Undo<'s> {
+        let apply = || {
+            let backends: String = self.extra_backends.borrow().values().cloned().collect();
+            self.apply(&format!("{}{backends}", self.spec));
+        };
+        self.extra_backends.borrow_mut().insert(name, text.to_owned());
+        apply();
+        Box::new(move || {
+            self.extra_backends.borrow_mut().remove(name);
+            apply();
+        })
+    }
+
+    /// Applies `spec` and waits until it is stored.
+    pub(crate) fn apply(&self, spec: &str) -> String {
+        hafleet_tests::fleet::committed_revision(&self.client().apply(spec, &[]))
+    }
+}

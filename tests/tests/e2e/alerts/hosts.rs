@@ -1,0 +1,123 @@
+//! Scenarios for hosts, clocks and manual overrides.
+
+use hafleet_tests::{clock, disk, is_long_run};
+use rustix::process::Signal;
+
+use super::fixture::{Scenario, Fixture, Undo, scenario};
+
+const HOUR: i64 = 3_600;
+
+pub(crate) const HAPROXY_AND_CLOCK: &[Scenario] = &[
+    scenario("haproxy-down", |fixture| {
+        let haproxy = fixture.fleet.node(2).haproxy();
+        haproxy.signal(Signal::STOP);
+        Box::new(move || haproxy.signal(Signal::CONT))
+    })
+    .with_client_probe(|fixture| fixture.fails_on(&[2], 8080)),
+    scenario("clock-apart", |fixture| {
+        set_clock(fixture, 60, " 9");
+        Box::new(|| set_clock(fixture, 0, ""))
+    })
+    .with_client_probe(|fixture| fixture.fails_on(&[3], 8080)),
+];
+
+/// Sets the clock of node 3 `seconds` ahead. Agents compare clocks every 30 s and on a weight change, which short runs
+/// use to save time.
+fn set_clock(fixture: &Fixture<'_>, seconds: i64, weight: &str) {
+    clock::set_offset(fixture.fleet.node(3).settings(), seconds);
+    if !is_long_run() {
+        fixture.run(&format!("server weight app/s0{weight}"));
+    }
+}
+
+/// These scenarios must run separately, because two full disks cause a different problem than one.
+pub(crate) const FULL_DISKS: &[Scenario] = &[
+    scenario("disk-fails", |fixture| fill_disks(fixture, &[fixture.fleet.follower()])),
+    scenario("cannot-lead", |fixture| {
+        let both = [fixture.fleet.leader(), fixture.fleet.follower()];
+        let undo = fill_disks(fixture, &both);
+        Box::new(move || {
+            undo();
+            // Without a restart, the nodes would remain ineligible for ten minutes.
+            both.iter().for_each(|number| fixture.fleet.restart_agent(*number));
+        })
+    }),
+];
+
+pub(crate) const LOST_ADDRESS: &[Scenario] = &[
+    // The node is withdrawn from DNS, so clients use only the other nodes.
+    scenario("address-lost", |fixture| {
+        let address = fixture.fleet.node(3).address();
+        fixture.run_on_node(3, &format!("ip address del {address}/24 dev eth0"));
+        fixture.run_on_node(3, "ip address add 10.77.0.222/24 dev eth0");
+        Box::new(move || {
+            fixture.run_on_node(3, "ip address del 10.77.0.222/24 dev eth0");
+            fixture.run_on_node(3, &format!("ip address add {address}/24 dev eth0"));
+        })
+    })
+    .with_client_probe(|fixture| fixture.fails_on(&[1, 2], 8080)),
+];
+
+/// Manual overrides, and the problems that they cause after a day.
+pub(crate) const OVERRIDES: &[Scenario] = &[
+    scenario("server-forgotten", |fixture| {
+        let server = |name| format!("{{name: {name}, address: 192.0.2.1, port: 80}}");
+        let servers = [server("one"), server("two")].join(", ");
+        let undo = fixture.add_backend(
+            "spare",
+            &format!("  - {{name: spare, servers: [{servers}]}}\n"),
+        );
+        fixture.run("server maint spare/one");
+        Box::new(|| {
+            fixture.run("server ready spare/one");
+            undo();
+        })
+    }),
+    scenario("rollout", |fixture| {
+        let spec = fixture.fleet.scratch().file("tried.yaml", &fixture.spec);
+        fixture.run(&format!("apply {} --nodes n1 --for 60h", spec.display()));
+        Box::new(|| fixture.run("rollout abort"))
+    }),
+    scenario("drained", |fixture| {
+        fixture.run("node drain n3 --for 30h");
+        Box::new(|| fixture.run("node undrain n3"))
+    }),
+    scenario("drain-ends", |fixture| {
+        fixture.run("node drain n2 --for 1510m");
+        Box::new(|| fixture.run("node undrain n2"))
+    }),
+    scenario("drain-forgotten", |fixture| {
+        fixture.run("node drain n1");
+        let undo = advance_clocks(fixture, 25 * HOUR);
+        Box::new(|| {
+            fixture.run("node undrain n1");
+            undo();
+        })
+    }),
+    // The previous scenarios have drained every node.
+    scenario("none-in-service", |_| Box::new(|| {})),
+];
+
+pub(crate) const NODE_CERTIFICATE_EXPIRY: &[Scenario] = &[scenario("no-issuer", |fixture| advance_clocks(fixture, 280 * 24 * HOUR))];
+
+/// Sets all clocks `seconds` ahead.
+pub(crate) fn advance_clocks<'s>(fixture: &'s Fixture<'_>, seconds: i64) -> Undo<'s> {
+    let set = |seconds| {
+        for number in fixture.fleet.node_numbers() {
+            clock::set_offset(fixture.fleet.node(number).settings(), seconds);
+        }
+    };
+    set(seconds);
+    Box::new(move || set(0))
+}
+
+/// Fills the disks of the nodes `numbers` without causing a write, so that the agents must detect the condition
+/// themselves.
+fn fill_disks<'s>(fixture: &'s Fixture<'_>, numbers: &[usize]) -> Undo<'s> {
+    let data = |number: &usize| fixture.fleet.node(*number).settings().data_dir();
+    let disks: Vec<_> = numbers.iter().map(data).collect();
+    for disk in &disks {
+        disk::fill(disk);
+    }
+    Box::new(move || disks.iter().for_each(|disk| disk::free_space(disk)))
+}

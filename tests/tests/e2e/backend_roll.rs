@@ -1,0 +1,576 @@
+//! Rolling deployments with `hafleet backend roll`: a server gets no traffic while its command runs, a failure stops
+//! the roll, and `--resume` continues it.
+
+use std::fs;
+use std::io::{Read as _, Write as _};
+use std::net::TcpStream;
+use std::path::PathBuf;
+use std::process::Command;
+
+use hafleet_api::v1;
+use hafleet_tests::backend::BackendServer;
+use hafleet_tests::fleet::FLEET_TIMEOUT;
+use hafleet_tests::server_list::ServerListFile;
+use hafleet_tests::load::{Load, LoadPlan};
+use hafleet_tests::host::hafleet_binary;
+use hafleet_tests::{CommandOutput, Fleet, wait_for, wait_until};
+use serde_json::Value;
+
+/// A three-node fleet whose backend `app` has four health-checked servers. Each server responds with its own name.
+struct RollFixture {
+    fleet: Fleet,
+    servers: Vec<BackendServer>,
+    state_dir: PathBuf,
+}
+
+/// Short timeouts that suit the 100 ms health check interval.
+const TIMING_ARGS: [&str; 6] = [
+    "--settle",
+    "400ms",
+    "--drain-timeout",
+    "20s",
+    "--up-timeout",
+    "30s",
+];
+
+impl RollFixture {
+    fn serving() -> Self {
+        Self::with_backend(|_, servers| {
+            let server = |server: &BackendServer| {
+                let (address, port) = (server.address().ip(), server.address().port());
+                format!("      - {{ name: s{port}, address: {address}, port: {port} }}\n")
+            };
+            let servers: String = servers.iter().map(server).collect();
+            format!("    cookie: {{ name: SRV }}\n    servers:\n{servers}")
+        })
+    }
+
+    /// Starts a fleet whose backend definition ends with the YAML that `backend_yaml` returns.
+    fn with_backend(backend_yaml: impl FnOnce(&Fleet, &[BackendServer]) -> String) -> Self {
+        let fleet = Fleet::builder().start();
+        let servers = fleet.start_servers(8101..8105);
+        let spec = format!(
+            "version: 1\ndiscovery: {{ poll_interval: 1s }}\n\
+             frontends:\n  - name: web\n    binds:\n      - {{ address: node, port: 8080 }}\n    default_backend: app\n\
+             backends:\n  - name: app\n    health_check: {{ type: http, path: /, interval: 100ms }}\n{}",
+            backend_yaml(&fleet, &servers)
+        );
+        fleet.apply_and_wait(1, &spec);
+        let state = fleet.scratch().directory("state");
+        let fixture = Self {
+            fleet,
+            servers,
+            state_dir: state,
+        };
+        wait_for("all servers are up", FLEET_TIMEOUT, || {
+            let finished = fixture.fleet.client().run(&["check", "up", "app"]);
+            match finished.code {
+                Some(0) => Ok(()),
+                _ => Err(finished),
+            }
+        });
+        fixture
+    }
+
+    /// Rolls the backend `app` with [`TIMING_ARGS`] and `args`.
+    fn roll(&self, args: &[&str]) -> CommandOutput {
+        self.run(&[&["app"], &TIMING_ARGS[..], args].concat())
+    }
+
+    /// Runs `hafleet roll`. The connection options precede `args`, because everything after `--` belongs to the
+    /// deployment command.
+    fn run(&self, args: &[&str]) -> CommandOutput {
+        let client = self.fleet.client();
+        let mut command = Command::new(hafleet_binary());
+        command.arg("roll").env("XDG_STATE_HOME", &self.state_dir);
+        for endpoint in &client.endpoints {
+            command.args(["--endpoint", endpoint]);
+        }
+        if let Some(identity) = &client.identity {
+            command.arg("--identity").arg(identity);
+        }
+        command.args(args);
+        client.run_command(command)
+    }
+
+    /// Returns the servers that [`Self::script`] recorded in the file `name`, in order.
+    fn recorded_servers(&self, name: &str) -> Vec<String> {
+        let text = fs::read_to_string(self.state_dir.join(name)).unwrap_or_default();
+        text.lines().map(str::to_owned).collect()
+    }
+
+    /// Returns a shell script that appends its server's name to the file `name`, and then runs `commands`.
+    fn script(&self, name: &str, commands: &str) -> String {
+        let file = self.state_dir.join(name);
+        format!("echo $HAFLEET_SERVER >> {}; {commands}", file.display())
+    }
+
+    fn overrides(&self) -> Vec<v1::ServerOverride> {
+        let args = ["overrides", "--output", "json"];
+        let list = self.fleet.client().run(&args).expect_code(0);
+        list.json::<v1::ListOverridesResponse>().servers
+    }
+
+    /// Opens a client connection to the first node.
+    fn connect(&self) -> TcpStream {
+        let address = self.fleet.node(1).traffic_address();
+        let outside = self.fleet.outside();
+        let stream = outside.run(|| TcpStream::connect(address));
+        let stream = stream.expect("the node listens");
+        let timeout_set = stream.set_read_timeout(Some(FLEET_TIMEOUT));
+        timeout_set.expect("the read timeout is set");
+        stream
+    }
+
+    /// Returns the server that responds on a new connection with the sticky cookie of `server`.
+    fn sticky_request(&self, server: &str) -> String {
+        request_with_cookie(&mut self.connect(), server)
+    }
+
+    /// Restarts the server on `port` after it was dropped.
+    fn restart_server(&self, port: u16) -> BackendServer {
+        let address = (self.fleet.outside_address(), port).into();
+        BackendServer::start(self.fleet.outside(), address, &format!("s{port}"))
+    }
+
+    /// Waits until all nodes use exactly `servers`.
+    fn wait_served_by(&self, servers: &[BackendServer]) {
+        let fleet = &self.fleet;
+        fleet.wait_routes_to(&fleet.node_numbers(), servers);
+    }
+
+    fn load(&self) -> Load {
+        let numbers = self.fleet.node_numbers().into_iter();
+        let targets = numbers.map(|number| self.fleet.node(number).traffic_address());
+        let plan = LoadPlan {
+            targets: targets.collect(),
+            rate: 100,
+        };
+        Load::start(self.fleet.outside(), plan)
+    }
+}
+
+/// Sends a request with the sticky cookie of `server`, and returns the name of the server that responds.
+fn request_with_cookie(stream: &mut TcpStream, server: &str) -> String {
+    let request = format!("GET / HTTP/1.1\r\nHost: shop\r\nCookie: SRV={server}\r\n\r\n");
+    let sent = stream.write_all(request.as_bytes());
+    sent.expect("the request is sent");
+    let (mut response, mut buffer) = (String::new(), [0; 4096]);
+    loop {
+        let length = stream.read(&mut buffer).expect("the node responds");
+        assert!(length > 0, "the connection closed early: {response}");
+        response += &String::from_utf8_lossy(&buffer[..length]);
+        if let Some((_, body)) = response.split_once("\r\n\r\n")
+            && body.len() == server.len()
+        {
+            assert!(response.starts_with("HTTP/1.1 200"), "{response}");
+            return body.to_owned();
+        }
+    }
+}
+
+fn events(finished: &CommandOutput) -> Vec<Value> {
+    let lines = finished.stdout.lines();
+    let events: Result<Vec<_>, _> = lines.map(serde_json::from_str).collect();
+    assert!(events.is_ok(), "expected one JSON event per line: {finished}");
+    events.unwrap_or_default()
+}
+
+#[test]
+#[ignore = "needs root"]
+fn rolls_all_servers_without_failed_requests() {
+    let fixture = RollFixture::serving();
+    let load = fixture.load();
+    let script = fixture.script("ran", "echo deploying {address}:{port} of {backend}");
+    let args = ["--at-a-time", "2", "--min-up", "50%", "--output", "json"];
+    let command = ["--", "sh", "-c", &script];
+    let finished = fixture.roll(&[&args[..], &command].concat()).expect_code(0);
+    load.stop_expecting_no_errors();
+
+    let mut ran = fixture.recorded_servers("ran");
+    ran.sort_unstable();
+    assert_eq!(ran, ["s8101", "s8102", "s8103", "s8104"]);
+    let events = events(&finished);
+    let events_of = |kind: &str| -> Vec<&Value> {
+        events
+            .iter()
+            .filter(|event| event["event"] == kind)
+            .collect()
+    };
+    assert_eq!((events_of("safe").len(), events_of("up").len()), (2, 4), "{finished}");
+    for drained in events_of("drained") {
+        assert_eq!(drained["sessions"], 0, "{finished}");
+    }
+    let address = fixture.servers[0].address();
+    let printed = events_of("output")
+        .into_iter()
+        .find(|output| output["server"] == "s8101");
+    let line = printed.map(|output| &output["line"]);
+    assert_eq!(
+        line,
+        Some(&Value::from(format!("deploying {address} of app"))),
+        "{finished}"
+    );
+    assert_eq!(
+        events_of("done")[0]["done"].as_array().map(Vec::len),
+        Some(4),
+        "{finished}"
+    );
+    // A batch starts only when the previous batch is up.
+    let position = |kind: &str, server: &str| {
+        let index = events
+            .iter()
+            .position(|event| event["event"] == kind && event["server"] == server);
+        index.expect("each server has this event")
+    };
+    assert!(
+        position("draining", "s8102") < position("up", "s8101"),
+        "{finished}"
+    );
+    assert!(
+        position("up", "s8102") < position("draining", "s8103"),
+        "{finished}"
+    );
+    assert!(fixture.overrides().is_empty());
+    fixture
+        .roll(&["--resume"])
+        .expect_failure(2, &["no roll of app to resume"]);
+}
+
+#[test]
+#[ignore = "needs root"]
+fn stops_at_the_first_failure_and_resumes() {
+    let fixture = RollFixture::serving();
+    let fixed_marker = fixture.state_dir.join("mended");
+    let script = format!(
+        "test $HAFLEET_SERVER != s8102 || test -e {} || exit 7",
+        fixed_marker.display()
+    );
+    let script = fixture.script("ran", &script);
+    let args = [
+        "--at-a-time",
+        "1",
+        "--min-up",
+        "50%",
+        "--",
+        "sh",
+        "-c",
+        &script,
+    ];
+    let finished = fixture.roll(&args).expect_failure(
+        1,
+        &[
+            "s8102: the command ended with exit status: 7",
+            "1 of 4 servers are done, 2 untouched",
+            "still out of service: s8102",
+            "hafleet server ready app/s8102",
+            "--resume",
+        ],
+    );
+    assert!(
+        finished.stdout.contains("s8101: up on all load balancers"),
+        "{finished}"
+    );
+    assert_eq!(fixture.recorded_servers("ran"), ["s8101", "s8102"]);
+    let overrides = fixture.overrides();
+    let names: Vec<_> = overrides
+        .iter()
+        .map(|server| server.server.as_str())
+        .collect();
+    assert_eq!(names, ["s8102"], "{overrides:#?}");
+    let provenance = overrides[0].provenance.clone().unwrap_or_default();
+    assert!(
+        provenance.comment.starts_with("roll: sh -c"),
+        "{provenance:?}"
+    );
+
+    // Starting the roll again without `--resume` is rejected.
+    let restarted = fixture.roll(&args).expect_code(3);
+    restarted.expect_stderr(&["1 done; it left s8102 out of service", "--resume"]);
+
+    fs::write(&fixed_marker, "").expect("a file");
+    let finished = fixture.roll(&["--resume"]).expect_code(0);
+    assert!(
+        finished.stdout.contains("app: 4 servers done"),
+        "{finished}"
+    );
+    assert_eq!(
+        fixture.recorded_servers("ran"),
+        ["s8101", "s8102", "s8102", "s8103", "s8104"]
+    );
+    assert!(fixture.overrides().is_empty());
+    fixture.wait_served_by(&fixture.servers);
+}
+
+#[test]
+#[ignore = "needs root"]
+fn unsafe_roll_is_rejected_before_any_change() {
+    let mut fixture = RollFixture::serving();
+    let script = fixture.script("ran", "true");
+    let command = ["--", "sh", "-c", &script];
+    let large_batch = ["--at-a-time", "50%", "--min-up", "80%"];
+    let rejected = fixture.roll(&[&large_batch[..], &command].concat()).expect_code(3);
+    rejected.expect_stderr(&[
+        "not safe to take 2 out of service",
+        "4 of 4 up, 2 during a restart, 4 needed",
+    ]);
+    assert!(fixture.overrides().is_empty() && fixture.recorded_servers("ran").is_empty());
+    fixture
+        .roll(&["--resume"])
+        .expect_failure(2, &["no roll of app"]);
+
+    // A server that an operator took out of service is skipped, and counts as unavailable.
+    let client = fixture.fleet.client();
+    let maint = ["server", "maint", "app/s8104", "-m", "disks", "--wait"];
+    client.run(&maint).expect_code(0);
+    let rejected = fixture.roll(&[&["--min-up", "75%", "--at-a-time", "1"], &command[..]].concat());
+    rejected.expect_failure(3, &["3 of 4 up, 2 during a restart, 3 needed"]);
+    let args = [&["--min-up", "50%", "--at-a-time", "1"], &command[..]].concat();
+    let finished = fixture.roll(&args).expect_code(0);
+    assert!(
+        finished
+            .stdout
+            .contains("s8104: left alone: taken out by ada (admin): disks"),
+        "{finished}"
+    );
+    assert_eq!(fixture.recorded_servers("ran"), ["s8101", "s8102", "s8103"]);
+    assert_eq!(fixture.overrides().len(), 1);
+
+    // If a node does not respond, the roll cannot verify that it is safe.
+    fixture.fleet.kill_agent(3);
+    let rejected = fixture.roll(&args).expect_code(3);
+    rejected.expect_stderr(&["did not answer: n3"]);
+    assert_eq!(fixture.recorded_servers("ran").len(), 3);
+
+    for (args, message) in [
+        (
+            &["ap", "--", "true"][..],
+            "there is no backend \"ap\"; did you mean app?",
+        ),
+        (&["app"], "no command"),
+        (
+            &["app", "--server", "s1", "--", "true"],
+            "backend app has no server s1; there are s8101",
+        ),
+    ] {
+        let rejected = fixture.run(&[&["--allow-missing", "1"], args].concat());
+        assert!(rejected.stderr.contains(message), "{rejected}");
+        assert!(matches!(rejected.code, Some(2 | 3)), "{rejected}");
+    }
+    fixture.servers.clear();
+}
+
+#[test]
+#[ignore = "needs root"]
+fn server_that_stays_down_is_left_out_of_service() {
+    let mut fixture = RollFixture::serving();
+    // The test stops the server while its command runs, as if the command had broken it.
+    let server = fixture.servers.remove(0);
+    let stop = fixture.state_dir.join("stop");
+    let script = format!(
+        "echo stopping; touch {}; while test -e {}; do sleep 0.05; done",
+        stop.display(),
+        stop.display()
+    );
+    let args = [
+        "--at-a-time",
+        "1",
+        "--min-up",
+        "50%",
+        "--up-timeout",
+        "2s",
+        "--",
+        "sh",
+        "-c",
+        &script,
+    ];
+    let args = [&["app", "--settle", "1s"], &args[..]].concat();
+    let finished = std::thread::scope(|scope| {
+        let roll = scope.spawn(|| fixture.run(&args));
+        wait_for("the command runs", FLEET_TIMEOUT, || {
+            stop.exists().then_some(()).ok_or("not started yet")
+        });
+        drop(server);
+        fs::remove_file(&stop).expect("the command created the file");
+        roll.join().expect("the roll thread finishes")
+    });
+    let finished = finished.expect_code(1);
+    finished.expect_stderr(&[
+        "s8101: its checks do not pass on n1, n2, n3",
+        "0 of 4 servers are done, 3 untouched",
+        "still out of service: s8101",
+    ]);
+    assert_eq!(fixture.overrides().len(), 1);
+    fixture.wait_served_by(&fixture.servers);
+}
+
+#[test]
+#[ignore = "needs root"]
+fn interrupt_finishes_the_current_server() {
+    let fixture = RollFixture::serving();
+    let once = fixture.script("ran", "kill -INT $PPID; sleep 0.3");
+    let options = ["--at-a-time", "1", "--min-up", "50%"];
+    let finished = fixture.roll(&[&options[..], &["--", "sh", "-c", &once]].concat());
+    finished.expect_failure(
+        1,
+        &[
+            "stopped, as was asked",
+            "1 of 4 servers are done, 3 untouched",
+        ],
+    );
+    assert_eq!(fixture.recorded_servers("ran"), ["s8101"]);
+    assert!(fixture.overrides().is_empty());
+
+    // A second SIGINT kills the command.
+    let twice = fixture.script(
+        "ran",
+        "kill -INT $PPID; sleep 0.3; kill -INT $PPID; sleep 1000",
+    );
+    let finished = fixture.roll(&["--resume", "--", "sh", "-c", &twice]);
+    finished.expect_failure(
+        1,
+        &[
+            "s8102: the command was ended, as was asked",
+            "still out of service: s8102",
+        ],
+    );
+    assert_eq!(fixture.overrides().len(), 1);
+    fixture.roll(&["--resume", "--", "true"]).expect_code(0);
+    assert!(fixture.overrides().is_empty());
+    fixture.wait_served_by(&fixture.servers);
+}
+
+#[test]
+#[ignore = "needs root"]
+fn sticky_sessions_avoid_a_server_while_its_command_runs() {
+    let fixture = RollFixture::serving();
+    assert_eq!(fixture.sticky_request("s8102"), "s8102");
+    let running = fixture.state_dir.join("running");
+    let script = format!("touch {0}; sleep 1.5; rm {0}", running.display());
+    let args = ["--server", "s8102", "--", "sh", "-c", &script];
+    let rerouted = std::thread::scope(|scope| {
+        let roll = scope.spawn(|| fixture.roll(&args));
+        let (mut rerouted, mut keep_alive) = (0, fixture.connect());
+        // Requests are continuous, so the drain always ends while they are in flight.
+        while !roll.is_finished() {
+            let was_running = running.exists();
+            let servers = [fixture.sticky_request("s8102"), request_with_cookie(&mut keep_alive, "s8102")];
+            if was_running && running.exists() {
+                let hit_rolled_server = servers.iter().any(|server| server == "s8102");
+                assert!(!hit_rolled_server, "a request reached the server while its command ran: {servers:?}");
+                rerouted += 1;
+            }
+        }
+        roll.join().expect("the roll thread finishes").expect_code(0);
+        rerouted
+    });
+    assert!(rerouted > 10, "{rerouted} requests while the command ran");
+    assert_eq!(fixture.sticky_request("s8102"), "s8102", "sticky sessions return to the server");
+
+    // After a failed command the server's state is unknown, so it gets no traffic.
+    let failed = fixture.roll(&["--server", "s8103", "--", "false"]);
+    failed.expect_code(1);
+    for _ in 0..10 {
+        assert_ne!(fixture.sticky_request("s8103"), "s8103");
+    }
+}
+
+#[test]
+#[ignore = "needs root"]
+fn down_servers_are_rolled_first_even_if_all_are_down() {
+    let mut fixture = RollFixture::serving();
+    let stop = fixture.state_dir.join("stop");
+    let path = stop.display();
+    let script = fixture.script(
+        "ran",
+        &format!("touch {path}; while test -e {path}; do sleep 0.05; done"),
+    );
+    // Waits until all nodes report `count` servers as down. A server that is still failing its checks gets requests, so
+    // rolling it would count against `--min-up`.
+    let wait_down = |fixture: &RollFixture, count: usize| {
+        let expression = format!(
+            "size(lbs) == 3 && lbs.all(lb, size(lb.servers.filter(s, s.state == 'down')) == {count})"
+        );
+        wait_for("all nodes report the servers as down", FLEET_TIMEOUT, || {
+            let result = fixture.fleet.client().run(&["query", "--exit-code", &expression]);
+            match result.code {
+                Some(0) => Ok(()),
+                _ => Err(result),
+            }
+        });
+    };
+    // Runs the roll, and restarts the servers on `ports` as their command would.
+    let repair = |fixture: &RollFixture, args: &[&str], ports: &[u16]| {
+        let args = [args, &["--", "sh", "-c", &script]].concat();
+        std::thread::scope(|scope| {
+            let roll = scope.spawn(|| fixture.roll(&args));
+            wait_until("the command starts or the roll exits", FLEET_TIMEOUT, || {
+                stop.exists() || roll.is_finished()
+            });
+            if !stop.exists() {
+                panic!("no command ran: {}", roll.join().expect("the roll thread finishes"));
+            }
+            let servers: Vec<_> = ports.iter().map(|port| fixture.restart_server(*port)).collect();
+            // Healthy servers need no repair, so their commands are released immediately.
+            while !roll.is_finished() {
+                let _ = fs::remove_file(&stop);
+                std::thread::yield_now();
+            }
+            roll.join().expect("the roll thread finishes").expect_code(0);
+            servers
+        })
+    };
+    drop(fixture.servers.remove(2));
+    wait_down(&fixture, 1);
+    let one_at_a_time = [
+        "--server",
+        "s8101,s8103",
+        "--at-a-time",
+        "1",
+        "--min-up",
+        "75%",
+    ];
+    let servers = repair(&fixture, &one_at_a_time, &[8103]);
+    assert_eq!(fixture.recorded_servers("ran"), ["s8103", "s8101"]);
+    fixture.servers.extend(servers);
+
+    fixture.servers.clear();
+    wait_down(&fixture, 4);
+    let servers = repair(&fixture, &["--at-a-time", "100%"], &[8101, 8102, 8103, 8104]);
+    assert_eq!(fixture.recorded_servers("ran").len(), 6);
+    fixture.wait_served_by(&servers);
+}
+
+#[test]
+#[ignore = "needs root"]
+fn server_replaced_by_its_command_counts_as_done() {
+    let mut list = None;
+    let fixture = RollFixture::with_backend(|fleet, servers| {
+        let source = list.insert(ServerListFile::new(fleet.scratch()));
+        source.write(servers[..3].iter().map(BackendServer::address));
+        format!(
+            "    sources:\n      - file: {{ path: {} }}\n",
+            source.path().display()
+        )
+    });
+    let list = list.expect("the spec has a file source");
+    let replacement = fs::read_to_string(list.path()).expect("a list");
+    let replacement = replacement.replace("8101", "8104");
+    let replacement = fixture.fleet.scratch().file("later.json", &replacement);
+    // Simulates a script that replaces a cloud instance.
+    let script = format!(
+        "cp {0} {1}.next; mv {1}.next {1}",
+        replacement.display(),
+        list.path().display()
+    );
+    let finished = fixture.roll(&["--server", "s8101", "--", "sh", "-c", &script]);
+    let finished = finished.expect_code(0);
+    assert!(
+        finished
+            .stdout
+            .contains("s8101: done, and no server of this backend any more"),
+        "{finished}"
+    );
+    assert!(fixture.overrides().is_empty());
+    fixture.wait_served_by(&fixture.servers[1..]);
+}

@@ -1,0 +1,153 @@
+//! Discovery of EC2 instances and Docker containers in a complete fleet. The `discovery` crate tests each source in
+//! isolation.
+
+use std::net::SocketAddr;
+use std::process::Command;
+
+use hafleet_api::v1;
+use hafleet_tests::Fleet;
+use hafleet_tests::aws::MockAws;
+use hafleet_tests::backend::BackendServer;
+use hafleet_tests::docker::{CONTAINER_SUBNET, Docker};
+use hafleet_tests::server_list::spec_with_source;
+
+fn ip(args: &[&str]) -> Command {
+    let mut command = Command::new("ip");
+    command.args(args);
+    command
+}
+
+/// Launches an emulated instance and starts a server on it. Returns the instance ID and the server.
+fn launch_instance(fleet: &Fleet, cloud: &MockAws, group: &str, port: u16) -> (String, BackendServer) {
+    let (id, address) = fleet.outside().run(|| {
+        let id = cloud.launch_instance(group, &[("port", &port.to_string())]);
+        let address = cloud.private_ip(&id);
+        (id, address)
+    });
+    let address = SocketAddr::new(address.parse().expect("an address"), port);
+    let server = BackendServer::start(fleet.outside(), address, &format!("s{port}"));
+    (id, server)
+}
+
+fn has_failing_source(sources: &v1::ListSourcesResponse) -> bool {
+    sources
+        .sources
+        .iter()
+        .any(|source| !source.error.is_empty())
+}
+
+#[test]
+#[ignore = "needs root"]
+fn instances_are_discovered_and_survive_an_ec2_outage() {
+    let (fleet, cloud) = Fleet::builder().start_with_ec2();
+    let group = fleet.outside().run(|| cloud.add_security_group("app"));
+    let (ids, mut servers): (Vec<_>, Vec<_>) = (8101..8104)
+        .map(|port| launch_instance(&fleet, &cloud, &group, port))
+        .unzip();
+    fleet.apply(
+        1,
+        &spec_with_source("ec2: { security_groups: [app], port_tag: port }", &[]),
+    );
+    fleet.wait_routes_to(&fleet.node_numbers(), &servers);
+    servers.push(launch_instance(&fleet, &cloud, &group, 8104).1);
+    fleet.wait_routes_to(&fleet.node_numbers(), &servers);
+    fleet.outside().run(|| cloud.terminate_instances(&[&ids[0]]));
+    fleet.wait_routes_to(&fleet.node_numbers(), &servers[1..]);
+
+    let before = fleet.endpoints_revision(fleet.follower());
+    cloud.start_outage();
+    fleet.wait_sources(fleet.follower(), "the error is reported", has_failing_source);
+    let leader = fleet.leader();
+    fleet.kill_agent(leader);
+    let next = fleet.leader();
+    fleet.wait_sources(next, "the new leader has polled EC2", has_failing_source);
+    for number in fleet.node_numbers() {
+        fleet.assert_routes_to(number, &servers[1..]);
+    }
+    assert_eq!(fleet.endpoints_revision(next), before);
+    cloud.clear_fault();
+    fleet.wait_sources(next, "EC2 recovers", |sources| !has_failing_source(sources));
+    assert_eq!(fleet.endpoints_revision(next), before);
+}
+
+#[test]
+#[ignore = "needs root"]
+fn replacing_elb_instances_takes_effect_immediately() {
+    let (fleet, cloud) = Fleet::builder().start_with_ec2();
+    let group = fleet.outside().run(|| cloud.add_security_group("app"));
+    let (first, old) = launch_instance(&fleet, &cloud, &group, 8101);
+    let (second, new) = launch_instance(&fleet, &cloud, &group, 8102);
+    let spec = |id: &str, port: u16| {
+        format!(
+            "version: 1\nload_balancers:\n- name: shop\n  listeners: [{{port: 8080, instance_port: {port}}}]\n  instances: [{id}]\n"
+        )
+    };
+    fleet.apply(1, &spec(&first, 8101));
+    fleet.wait_routes_to(&fleet.node_numbers(), &[old]);
+    // This removes every previous server, which `shrink_confirm` would delay for an ordinary source.
+    let started = std::time::Instant::now();
+    fleet.apply(1, &spec(&second, 8102));
+    fleet.wait_routes_to(&fleet.node_numbers(), &[new]);
+    let elapsed = started.elapsed();
+    assert!(elapsed.as_secs() < 8, "{elapsed:?}");
+}
+
+/// Returns a predicate that holds when the source on node `id` is healthy and reports `count` containers.
+fn reports_containers(id: &str, count: u32) -> impl Fn(&v1::ListSourcesResponse) -> bool {
+    move |sources| {
+        let mut node_sources = sources.sources.iter().filter(|source| source.node_id == id);
+        node_sources.any(|source| source.found == count && source.error.is_empty())
+    }
+}
+
+#[test]
+#[ignore = "needs root"]
+fn containers_serve_all_nodes_and_outlive_their_hosts_agent() {
+    let mut fleet = Fleet::builder().start();
+    let host = fleet.follower();
+    let docker = match Docker::start(fleet.node(host).namespace()) {
+        Ok(docker) => docker,
+        Err(reason) => {
+            eprintln!("skipped: {reason}");
+            return;
+        }
+    };
+    let docker_config = format!("[docker]\nendpoint = {:?}", docker.endpoint());
+    fleet.node_mut(host).settings_mut().extra_sections.push(docker_config);
+    fleet.restart_agent(host);
+    fleet.wait_formed();
+    let gateway = fleet.node(host).address().to_string();
+    for number in fleet.node_numbers().into_iter().filter(|number| *number != host) {
+        let route = ["route", "add", CONTAINER_SUBNET, "via", &gateway];
+        fleet.node(number).namespace().output(&mut ip(&route));
+    }
+    for name in ["s1", "s2"] {
+        docker.run(name, &["hafleet.backend=app"]);
+    }
+    fleet.apply(1, &spec_with_source("docker: { port: 80 }", &[]));
+    fleet.wait_routes_to_names(&fleet.node_numbers(), &["s1", "s2"]);
+    docker.run("s3", &["hafleet.backend=app"]);
+    fleet.wait_routes_to_names(&fleet.node_numbers(), &["s1", "s2", "s3"]);
+
+    // The host also reports its containers to a new leader, which keeps them until that report arrives.
+    let (leader, before) = (fleet.leader(), fleet.endpoints_revision(host));
+    fleet.kill_agent(leader);
+    let next = fleet.leader();
+    let id = fleet.node(host).id().to_owned();
+    fleet.wait_sources(next, "the new leader receives the containers", reports_containers(&id, 3));
+    assert_eq!(fleet.endpoints_revision(next), before);
+    fleet.restart_agent(leader);
+    fleet.wait_formed();
+
+    // The containers remain servers while their host's agent is down.
+    fleet.kill_agent(host);
+    let leader = fleet.leader();
+    docker.remove("s3");
+    fleet.wait_sources(leader, "the containers remain servers", |sources| {
+        let app = sources.backends.iter().find(|state| state.backend == "app");
+        app.is_some_and(|state| state.servers == 3)
+    });
+    assert_eq!(fleet.endpoints_revision(leader), before);
+    fleet.restart_agent(host);
+    fleet.wait_routes_to_names(&fleet.node_numbers(), &["s1", "s2"]);
+}

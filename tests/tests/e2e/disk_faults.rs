@@ -1,0 +1,125 @@
+//! Disk failures under an agent's open store.
+
+use hafleet_tests::fault::{BrokenDisk, Fault};
+use hafleet_tests::fleet::{FLEET_TIMEOUT, committed_revision};
+use hafleet_tests::{Fleet, FaultRunner, disk, wait_for};
+
+fn boxed(fault: impl Fault + 'static) -> Box<dyn Fault> {
+    Box::new(fault)
+}
+
+#[test]
+#[ignore = "needs root"]
+fn disk_failure_loses_neither_traffic_nor_writes() {
+    if !disk::supports_loop_devices() {
+        return;
+    }
+    let trial = FaultRunner::new(Fleet::builder().breakable_disks().start());
+    let (leader, follower) = (trial.fleet().leader(), trial.fleet().follower());
+    trial.assert_survives([
+        boxed(BrokenDisk::new(leader)),
+        boxed(BrokenDisk::new(follower).with_restart()),
+    ]);
+}
+
+/// All nodes keep serving, and the fleet keeps a leader, because DNS publication and discovery need no disk.
+#[test]
+#[ignore = "needs root"]
+fn fleet_keeps_a_leader_when_all_disks_fail() {
+    if !disk::supports_loop_devices() {
+        return;
+    }
+    let trial = FaultRunner::new(Fleet::builder().breakable_disks().start());
+    let fleet = trial.fleet();
+    let data = |number: usize| fleet.node(number).settings().data_dir();
+    let verdict = trial.run_scenario("all disks break down", [], || {
+        fleet
+            .node_numbers()
+            .into_iter()
+            .for_each(|number| disk::abort_file_system(&data(number)));
+        for number in fleet.node_numbers() {
+            let drain = ["node", "drain", "n1", "-m", "a test", "--output", "json"];
+            let rejected = fleet.client_for(number).run(&drain);
+            assert_ne!(rejected.code, Some(0), "{rejected}");
+            fleet.node(number).wait_logged("Read-only file system");
+        }
+        fleet.leader();
+        fleet
+            .node_numbers()
+            .into_iter()
+            .for_each(|number| disk::repair(&data(number)));
+    });
+    eprintln!("{verdict}");
+    verdict.assert_no_violations();
+}
+
+/// The only node remains the leader, but rejects writes that it cannot persist.
+#[test]
+#[ignore = "needs root"]
+fn single_node_serves_but_rejects_writes_until_its_disk_is_repaired() {
+    if !disk::supports_loop_devices() {
+        return;
+    }
+    let fleet = Fleet::builder().nodes(1).breakable_disks().start();
+    let revision = fleet.apply_and_wait(1, &fleet.spec("first"));
+    fleet.wait_served("first");
+    let data = fleet.node(1).settings().data_dir();
+    let path = data.display().to_string();
+    disk::abort_file_system(&data);
+
+    let rejected = fleet.client().apply(&fleet.spec("second"), &[]);
+    assert_ne!(rejected.code, Some(0), "{rejected}");
+    rejected.expect_stderr(&[&path, "Read-only file system", "mend it"]);
+    // A drain needs no HAProxy validation, so it reaches the store. The second attempt finds the store closed.
+    for _ in 0..2 {
+        let drain = ["node", "drain", "n1", "-m", "a test", "--output", "json"];
+        let rejected = fleet.client().run(&drain);
+        assert_ne!(rejected.code, Some(0), "{rejected}");
+        rejected.expect_stderr(&[&path, "Read-only file system", "mend it"]);
+    }
+    fleet.assert_serves(1, "first");
+    assert_eq!(fleet.spec_revision(1), revision);
+    let shown = fleet.client().run(&["spec", "get"]).expect_code(0);
+    assert!(shown.stdout.contains("first"), "{shown}");
+    // The agent retries several times per second, but logs the error only twice per minute.
+    let log = fleet.node(1).log_tail(usize::MAX);
+    let error_count = log
+        .lines()
+        .filter(|line| line.contains("could not be written down"))
+        .count();
+    assert!(error_count <= 6, "{error_count} errors were logged:\n{log}");
+
+    disk::repair(&data);
+    let revision = wait_for("writes succeed again", FLEET_TIMEOUT, || {
+        let finished = fleet.client().apply(&fleet.spec("third"), &[]);
+        match finished.code {
+            Some(0) => Ok(committed_revision(&finished)),
+            _ => Err(finished),
+        }
+    });
+    fleet.wait_converged(&revision);
+    fleet.wait_served("third");
+    fleet.restart_agent(1);
+    fleet.wait_formed();
+    assert_eq!(fleet.spec_revision(1), revision);
+    fleet.wait_served("third");
+}
+
+/// The agent must not leave a partially created store, which it could never open.
+#[test]
+#[ignore = "needs root"]
+fn first_start_on_a_full_disk_completes_once_space_is_freed() {
+    if !disk::supports_loop_devices() {
+        return;
+    }
+    let fleet = Fleet::builder().breakable_disks().start();
+    let follower = fleet.follower();
+    let data = fleet.node(follower).settings().data_dir();
+    fleet.kill_agent(follower);
+    std::fs::remove_file(data.join("state.redb")).expect("the stopped agent's store");
+    disk::fill(&data);
+    fleet.node(follower).start_agent();
+    fleet.node(follower).wait_logged("No space left on device");
+    disk::free_space(&data);
+    fleet.apply_and_wait(fleet.leader(), &fleet.spec("room"));
+}

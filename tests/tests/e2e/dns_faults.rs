@@ -1,0 +1,232 @@
+//! DNS publication under faults of the leader, the network and Route53. DNS converges on the nodes in service, and no
+//! write of a superseded leader is ever applied.
+
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use hafleet_tests::aws::ForwardingMode;
+use hafleet_tests::dns_fleet::{LEASE_TTL, DNS_NAME, DNS_TIMEOUT, DnsFleet, Route53Fixture, ZONE};
+use hafleet_tests::{is_long_run, short_or_full, wait_for, repeat_for};
+
+const MINUTE: Duration = Duration::from_secs(60);
+
+#[test]
+#[ignore = "needs root"]
+fn write_of_a_paused_leader_is_fenced() {
+    let published = DnsFleet::start("");
+    let fleet = &published.fleet;
+    let (leader, follower) = (fleet.leader(), fleet.follower());
+    let (term, _) = published.owner();
+    let others = published.others(leader);
+
+    published.set_mode(leader, ForwardingMode::HoldBatches);
+    published.run_node_command("drain", follower, &others);
+    published.wait_batch_held(leader);
+    let stopped_at = Instant::now();
+    fleet.suspend_agent(leader);
+    published.wait_owner(&others, term);
+    published.run_node_command("undrain", follower, &others);
+    published.wait_published(&fleet.node_numbers());
+    repeat_for(stopped_at, short_or_full(Duration::ZERO, MINUTE), || {});
+
+    // The held write reaches Route53 when the old leader resumes, followed by whatever that leader sends next.
+    published.set_mode(leader, ForwardingMode::Forward);
+    fleet.resume_agent(leader);
+    published.wait_batch_rejected(leader);
+    fleet.wait_formed();
+    published.run_node_command("drain", follower, &others);
+    let remaining = fleet.all_except(&[follower]);
+    published.wait_published(&remaining);
+    published.recorder().assert_fenced();
+}
+
+#[test]
+#[ignore = "needs root"]
+fn majority_publishes_when_both_sides_reach_route53() {
+    let published = DnsFleet::start("");
+    let fleet = &published.fleet;
+    let leader = fleet.leader();
+    let (term, _) = published.owner();
+    let others = published.others(leader);
+
+    fleet.partition(leader);
+    published.wait_owner(&others, term);
+    published.wait_published(&others);
+    published.wait_held_back(leader, "in term");
+
+    fleet.heal(leader);
+    fleet.wait_formed();
+    published.wait_published(&fleet.node_numbers());
+    published.recorder().assert_fenced();
+}
+
+#[test]
+#[ignore = "needs root"]
+fn partitioned_leader_does_not_reclaim_dns_from_its_successor() {
+    let published = DnsFleet::start("");
+    let fleet = &published.fleet;
+    let rounds = if is_long_run() { 4 } else { 1 };
+    for _ in 0..rounds {
+        let (leader, follower) = (fleet.leader(), fleet.follower());
+        let (term, holder) = published.owner();
+        let others = published.others(leader);
+
+        // The old leader must read a newer term while it still counts its peers as live. A real successor wins that race only
+        // sometimes, so the test writes the term itself, and then releases a write of the old leader, which is rejected.
+        published.set_mode(leader, ForwardingMode::HoldBatches);
+        published.run_node_command("drain", follower, &others);
+        published.wait_batch_held(leader);
+        fleet.partition(leader);
+        let Route53Fixture { route53: dns, zone_id: zone, .. } = &*published.service;
+        dns.rewrite_ownership(zone, DNS_NAME, |record| {
+            let record = record.replace(&format!("term={term},"), &format!("term={},", term + 1));
+            record.replace(&format!("leader={holder},"), "leader=n9,")
+        });
+        let batches_before = published.recorder().batches().len();
+        published.set_mode(leader, ForwardingMode::Forward);
+
+        let isolated = fleet.node(leader).address();
+        repeat_for(Instant::now(), short_or_full(LEASE_TTL / 3, 3 * LEASE_TTL), || {
+            let batches = published.recorder().batches();
+            let mut later = batches.iter().skip(batches_before);
+            let takeover = later.find(|batch| batch.sender == isolated && batch.is_applied);
+            assert!(takeover.is_none(), "{takeover:#?}");
+        });
+        published.wait_owner(&others, term);
+        published.run_node_command("undrain", follower, &others);
+        published.wait_published(&others);
+
+        fleet.heal(leader);
+        fleet.wait_formed();
+        published.wait_published(&fleet.node_numbers());
+        published.wait_owner(&[fleet.leader()], term);
+    }
+}
+
+#[test]
+#[ignore = "needs root"]
+fn minority_publishes_itself_when_only_it_reaches_route53() {
+    let published = DnsFleet::start("");
+    let fleet = &published.fleet;
+    let leader = fleet.leader();
+
+    for other in published.others(leader) {
+        published.set_mode(other, ForwardingMode::Disconnect);
+    }
+    fleet.partition(leader);
+    published.wait_published(&[leader]);
+
+    fleet.heal(leader);
+    for other in published.others(leader) {
+        published.set_mode(other, ForwardingMode::Forward);
+    }
+    fleet.wait_formed();
+    published.wait_published(&fleet.node_numbers());
+    published.recorder().assert_fenced();
+}
+
+#[test]
+#[ignore = "needs root"]
+fn new_leader_publishes_changes_after_a_route53_outage() {
+    let published = DnsFleet::start("");
+    let fleet = &published.fleet;
+    let leader = fleet.leader();
+    let (term, _) = published.owner();
+    let others = published.others(leader);
+
+    published.service.route53.start_outage();
+    published.kill_node(leader);
+    let new_leader = fleet.leader_among(&others);
+    published.wait_held_back(new_leader, "does not answer");
+    assert_eq!(published.owner().0, term, "nothing could be written");
+
+    published.service.route53.clear_fault();
+    published.wait_owner(&others, term);
+    published.wait_published(&others);
+    fleet.restart_agent(leader);
+    published.wait_published(&fleet.node_numbers());
+    published.recorder().assert_fenced();
+}
+
+#[test]
+#[ignore = "needs root"]
+fn fleet_never_writes_a_name_that_another_fleet_owns() {
+    let service = Route53Fixture::start();
+    let shop = DnsFleet::prepare("shop", 2, Arc::clone(&service));
+    let mall = DnsFleet::prepare("mall", 3, service);
+    let records = format!("[{{zone: {ZONE}, name: {DNS_NAME}, ttl: 5s}}]");
+    // Both fleets claim the name concurrently, and Route53 decides which one wins.
+    std::thread::scope(|scope| {
+        scope.spawn(|| shop.apply_records(&records));
+        scope.spawn(|| mall.apply_records(&records));
+    });
+    let (winner, loser) = wait_for("one of the fleets owns the name", LEASE_TTL, || {
+        let owner = shop.service.route53.ownership(&shop.service.zone_id, DNS_NAME);
+        match owner.get("fleet").map(String::as_str) {
+            Some("shop") => Ok((&shop, &mall)),
+            Some("mall") => Ok((&mall, &shop)),
+            _ => Err(format!("{owner:?}")),
+        }
+    });
+    winner.wait_published(&winner.fleet.node_numbers());
+    let expected = "belongs to the fleet";
+    loser.wait_held_back(loser.fleet.leader(), expected);
+
+    // The losing fleet's next leader has a higher term than the owner, and is still blocked.
+    let leader = loser.fleet.leader();
+    loser.fleet.kill_agent(leader);
+    let new_leader = loser.fleet.leader_among(&loser.others(leader));
+    loser.wait_held_back(new_leader, expected);
+    winner.wait_published(&winner.fleet.node_numbers());
+    winner.recorder().assert_fenced();
+}
+
+/// The longest time that a dead node may stay in DNS (`docs/contributing/benchmarks.md`).
+const MAX_REMOVAL_TIME: Duration = Duration::from_secs(4);
+
+#[test]
+#[ignore = "needs root"]
+fn dead_node_is_removed_from_40_names_while_additions_fail() {
+    // Route53 rejects weighted record sets here, and its health checks cannot reach private addresses.
+    let service = Route53Fixture::start_with(&[("STRICT_R53_REFUSE", "Weight")]);
+    let published = DnsFleet::prepare("shop", 3, service);
+    let fleet = &published.fleet;
+    let apply = |routing: [&str; 2]| {
+        let record = |number: usize| {
+            let routing = routing[number % 2];
+            format!("{{zone: {ZONE}, name: w{number}.{ZONE}, ttl: 5s, routing: {routing}}}")
+        };
+        let records: Vec<_> = (0..40).map(record).collect();
+        published.apply_records(&format!("[{}]", records.join(", ")));
+    };
+    let wait_sets = |address: &str, expected: usize, timeout| {
+        wait_for("the expected number of sets contain the node", timeout, || {
+            let sets = published.service.route53.record_sets(&published.service.zone_id);
+            let values = sets.iter().flat_map(|set| &set.values);
+            match values.filter(|value| *value == address).count() {
+                count if count == expected => Ok(()),
+                count => Err(format!("{count} sets have {address}, not {expected}")),
+            }
+        });
+    };
+    let follower = fleet.follower();
+    let address = fleet.node(follower).address().to_string();
+    apply(["multivalue"; 2]);
+    wait_sets(&address, 40, DNS_TIMEOUT);
+    apply(["weighted", "multivalue, health_check: {port: 80}"]);
+    for expected in ["does not take it", "without a health check"] {
+        published.wait_held_back(fleet.leader(), expected);
+    }
+    let died_at = Instant::now();
+    published.kill_node(follower);
+    wait_sets(&address, 0, MAX_REMOVAL_TIME);
+    println!("removed from 40 names after {:?}", died_at.elapsed());
+    wait_for("`check dns` warns", DNS_TIMEOUT, || {
+        let check = fleet.client_for(fleet.leader()).run(&["check", "dns"]);
+        match check.code {
+            Some(1) => Ok(()),
+            _ => Err(check),
+        }
+    });
+    published.recorder().assert_fenced();
+}

@@ -1,0 +1,106 @@
+//! Leadership and DNS: a leader that cannot write to DNS steps down, and terms in the ownership record are respected.
+
+use std::time::Duration;
+
+use hafleet_tests::aws::ForwardingMode;
+use hafleet_tests::short_or_full;
+use hafleet_tests::dns_fleet::{DNS_NAME, DnsFleet, Route53Fixture, ZONE};
+
+const MINUTE: Duration = Duration::from_secs(60);
+
+/// The record that the tests publish.
+fn records() -> String {
+    format!("[{{zone: {ZONE}, name: {DNS_NAME}, ttl: 5s}}]")
+}
+
+#[test]
+#[ignore = "needs root"]
+fn leader_without_credentials_yields_unless_it_is_the_last_node() {
+    // The first node of a new fleet becomes its leader.
+    let published = DnsFleet::prepare_with("shop", 3, Route53Fixture::start(), |number, settings| {
+        if number == 1 {
+            settings.environment.remove("AWS_ACCESS_KEY_ID");
+            settings.environment.remove("AWS_SECRET_ACCESS_KEY");
+        }
+    });
+    let fleet = &published.fleet;
+    assert_eq!(fleet.leader(), 1);
+    published.apply_records(&records());
+    published.wait_published(&[1, 2, 3]);
+    let new_leader = fleet.leader();
+    assert_ne!(new_leader, 1);
+    published.wait_owner(&[new_leader], 0);
+    published.wait_unfit(1, "refuses");
+    let table = fleet.client().run(&["nodes"]).expect_code(0);
+    assert!(table.stdout.contains("unfit to lead"), "{table}");
+
+    // Node 1 leads again as soon as no better candidate is left.
+    fleet.kill_agent(2);
+    fleet.kill_agent(3);
+    assert_eq!(fleet.leader_among(&[1]), 1);
+    published.wait_held_back(1, "refuses");
+    published.recorder().assert_fenced();
+}
+
+#[test]
+#[ignore = "needs root"]
+fn term_is_learned_from_the_ownership_record() {
+    let published = DnsFleet::start("");
+    let fleet = &published.fleet;
+    let (leader, follower) = (fleet.leader(), fleet.follower());
+    let (dns, zone) = (&published.service.route53, &published.service.zone_id);
+
+    // An unknown leader wrote last, as if the fleet's stores had been lost.
+    let (term, holder) = published.owner();
+    dns.rewrite_ownership(zone, DNS_NAME, |record| {
+        let record = record.replace(&format!("term={term},"), &format!("term={},", term + 40));
+        record.replace(&format!("leader={holder},"), "leader=n9,")
+    });
+    published.run_node_command("drain", follower, &[leader]);
+    published.wait_owner(&fleet.node_numbers(), term + 40);
+    published.wait_published(&published.others(follower));
+
+    // An unknown node claims the current term, so the leader has to start a higher one.
+    let (term, holder) = published.owner();
+    dns.rewrite_ownership(zone, DNS_NAME, |record| {
+        record.replace(&format!("leader={holder},"), "leader=n9,")
+    });
+    published.run_node_command("undrain", follower, &fleet.node_numbers());
+    published.wait_owner(&fleet.node_numbers(), term);
+    published.wait_published(&fleet.node_numbers());
+    assert!(published.fleet.status_of(leader).is_ok_and(|status| {
+        let leadership = status.leadership.unwrap_or_default();
+        leadership.term > term
+    }));
+
+    // A fleet with the same name but another root CA is a different fleet.
+    dns.rewrite_ownership(zone, DNS_NAME, |record| {
+        let (rest, _) = record.split_once(",authority=").unwrap_or_default();
+        format!("{rest},authority=0123456789abcdef\"")
+    });
+    published.run_node_command("drain", follower, &fleet.node_numbers());
+    published.wait_held_back(leader, "which is another one");
+    published.wait_published(&fleet.node_numbers());
+}
+
+#[test]
+#[ignore = "needs root"]
+fn leader_yields_if_only_it_cannot_reach_route53() {
+    // The leader's 30-second grace period cannot be shortened, so this runs only in `make test-long`. The agent's unit
+    // tests cover the rule itself.
+    if short_or_full(Duration::ZERO, MINUTE).is_zero() {
+        return;
+    }
+    let published = DnsFleet::start("");
+    let fleet = &published.fleet;
+    let leader = fleet.leader();
+    let (term, _) = published.owner();
+    let others = published.others(leader);
+    published.set_mode(leader, ForwardingMode::Disconnect);
+    published.run_node_command("drain", others[0], &others);
+    published.wait_owner(&others, term);
+    published.wait_unfit(leader, "does not answer");
+    let remaining = fleet.all_except(&[others[0]]);
+    published.wait_published(&remaining);
+    published.recorder().assert_fenced();
+}

@@ -1,0 +1,189 @@
+//! Fault injection under traffic and concurrent writes. After each fault the fleet must converge, with no acknowledged
+//! write lost, and no failed request except at an HAProxy that was itself the target.
+
+use std::collections::BTreeSet;
+use std::env;
+use std::time::Duration;
+
+use hafleet_api::v1;
+use hafleet_tests::fault::{
+    Corruption, CorruptStore, NetworkDelay, Fault, FdExhaustion, KilledAgents, KilledHaproxy, PacketLoss, OneWayPartition,
+    Partition, ReadOnlyDisk, SuspendedAgent, SuspendedHaproxy, Direction, ClockSkew,
+};
+use hafleet_tests::fleet::{FLEET_TIMEOUT, committed_revision};
+use hafleet_tests::host::hafleet_binary;
+use hafleet_tests::{Fleet, FaultRunner, wait_for};
+
+/// A day, in seconds.
+const DAY: i64 = 86_400;
+const FIVE_MEGABYTES: usize = 5_000_000;
+
+fn boxed(fault: impl Fault + 'static) -> Box<dyn Fault> {
+    Box::new(fault)
+}
+
+#[test]
+#[ignore = "needs root"]
+fn tolerates_partitions_packet_loss_and_delay() {
+    let trial = FaultRunner::start();
+    let leader = trial.fleet().leader();
+    trial.assert_survives([
+        boxed(OneWayPartition::new(leader, Direction::Outbound)),
+        boxed(PacketLoss::new(30)),
+        boxed(NetworkDelay::new(Duration::from_millis(500))),
+    ]);
+    let leader = trial.fleet().leader();
+    trial.assert_survives([boxed(Partition::new(&[leader]).with_forced_writes())]);
+}
+
+#[test]
+#[ignore = "needs root"]
+fn tolerates_killed_and_paused_processes() {
+    let trial = FaultRunner::start();
+    let (leader, follower) = (trial.fleet().leader(), trial.fleet().follower());
+    trial.assert_survives([
+        boxed(KilledHaproxy::new(follower)),
+        boxed(SuspendedHaproxy::new(leader)),
+        boxed(FdExhaustion::new(leader)),
+    ]);
+    let leader = trial.fleet().leader();
+    trial.assert_survives([boxed(SuspendedAgent::new(leader))]);
+    let leader = trial.fleet().leader();
+    trial.assert_survives([boxed(KilledAgents::new(&[leader]))]);
+}
+
+#[test]
+#[ignore = "needs root"]
+fn tolerates_disk_and_clock_faults() {
+    let trial = FaultRunner::start();
+    let (leader, follower) = (trial.fleet().leader(), trial.fleet().follower());
+    trial.assert_survives([
+        boxed(ReadOnlyDisk::new(follower)),
+        boxed(CorruptStore::new(follower, Corruption::Flipped(1_000, 1))),
+        boxed(ClockSkew::new(leader, -3_600)),
+        boxed(ClockSkew::new(follower, -2 * DAY)),
+        boxed(ClockSkew::new(follower, 800 * DAY).with_restart()),
+    ]);
+}
+
+/// Upgrades the leader last, as the manual recommends. Agents of both versions accept every kind of write during the
+/// upgrade, and all those writes reach every node.
+#[test]
+#[ignore = "needs root"]
+fn rolling_upgrade_loses_no_requests_or_writes() {
+    let fleet = Fleet::builder().previous_version().start();
+    let trial = FaultRunner::new(fleet);
+    let mut weight = 0;
+    let upgrade = trial.run_scenario("a rolling upgrade", [], || {
+        let mut outdated: BTreeSet<_> = trial.fleet().node_numbers().into_iter().collect();
+        while let Some(number) = next_to_upgrade(trial.fleet(), &outdated) {
+            outdated.remove(&number);
+            let node = trial.fleet().node(number);
+            let mut settings = node.settings().clone();
+            settings.binary = hafleet_binary();
+            node.terminate_agent();
+            node.start_agent_with(&settings);
+            for entry_node in trial.fleet().node_numbers() {
+                trial.write_with_retry(&[entry_node], &[]);
+                weight += 1;
+                set_weight(trial.fleet(), entry_node, weight);
+            }
+        }
+    });
+    eprintln!("{upgrade}");
+    upgrade.assert_no_violations();
+    for number in trial.fleet().node_numbers() {
+        wait_for("the node has the last weight", FLEET_TIMEOUT, || {
+            let listed = trial.fleet().client_for(number);
+            let listed = listed
+                .run(&["overrides", "--output", "json"])
+                .expect_code(0);
+            let overrides: v1::ListOverridesResponse = listed.json();
+            let servers = overrides.servers.iter();
+            let weights: Vec<_> = servers.map(|server| server.weight).collect();
+            let is_expected = weights == [Some(weight)];
+            is_expected.then_some(()).ok_or_else(|| format!("{weights:?}"))
+        });
+    }
+}
+
+/// Overrides a server's weight through `entry_node`, retrying until the write is accepted.
+fn set_weight(fleet: &Fleet, entry_node: usize, weight: u32) {
+    let weight = weight.to_string();
+    wait_for("the weight is accepted", FLEET_TIMEOUT, || {
+        let client = fleet.client_for(entry_node);
+        let finished = client.run(&["server", "weight", "app/s0", &weight]);
+        (finished.code == Some(0)).then_some(()).ok_or(finished)
+    });
+}
+
+/// Returns one of the `outdated` nodes, and the leader only if no other is left.
+fn next_to_upgrade(fleet: &Fleet, outdated: &BTreeSet<usize>) -> Option<usize> {
+    let leader = fleet.leader();
+    let others = outdated.iter().find(|number| **number != leader);
+    others.or_else(|| outdated.first()).copied()
+}
+
+/// Applies 20 specs, or the number in `HAFLEET_APPLIES` (`make apply-test`).
+#[test]
+#[ignore = "needs root"]
+fn consecutive_applies_lose_no_requests() {
+    let trial = FaultRunner::new(Fleet::builder().start());
+    let count = env::var("HAFLEET_APPLIES").map_or(20, |count| count.parse().expect("a number"));
+    let applies = trial.run_scenario("consecutive applies", [], || {
+        for _ in 0..count {
+            trial.write_with_retry(&trial.fleet().node_numbers(), &[]);
+        }
+    });
+    eprintln!("{applies}");
+    applies.assert_no_violations();
+    assert!(applies.writes.acknowledged >= count);
+}
+
+#[test]
+#[ignore = "needs root"]
+fn replicates_a_five_megabyte_spec() {
+    let (fleet, _) = Fleet::start_serving();
+    let revision = apply_with_retries(
+        &fleet,
+        fleet.follower(),
+        &padded(&fleet.spec("large"), FIVE_MEGABYTES),
+    );
+    fleet.wait_converged(&revision);
+    fleet.wait_served("large");
+
+    let offline = fleet.follower();
+    fleet.kill_agent(offline);
+    let spec = padded(&fleet.spec("larger"), FIVE_MEGABYTES);
+    let revision = apply_with_retries(&fleet, fleet.all_except(&[offline])[0], &spec);
+    fleet.restart_agent(offline);
+    fleet.wait_converged(&revision);
+    fleet.wait_served("larger");
+
+    let too_large = padded(&fleet.spec("too-large"), 17_000_000);
+    let rejected = fleet.client().apply(&too_large, &[]).expect_code(2);
+    rejected.expect_stderr(&["16777216"]);
+}
+
+/// Applies `spec` through node `number`. Retries, because processing a large spec can delay the leader's heartbeats.
+fn apply_with_retries(fleet: &Fleet, number: usize, spec: &str) -> String {
+    wait_for("the write is accepted", FLEET_TIMEOUT, || {
+        let finished = fleet.client_for(number).apply(spec, &[]);
+        if finished.code == Some(0) {
+            Ok(committed_revision(&finished))
+        } else {
+            Err(finished)
+        }
+    })
+}
+
+/// Pads `spec` with routes and comments to a size of `bytes`.
+fn padded(spec: &str, bytes: usize) -> String {
+    let route = |number| format!("      - {{ path_prefix: /area-{number}, backend: app }}\n");
+    let routes: String = (0..200).map(route).collect();
+    let routes = format!("    routes:\n{routes}    default_backend:");
+    let text = spec.replacen("    default_backend:", &routes, 1);
+    let comment = format!("# {}\n", "-".repeat(97));
+    let comments = bytes.saturating_sub(text.len()).div_ceil(comment.len());
+    text + &comment.repeat(comments)
+}

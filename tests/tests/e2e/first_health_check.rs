@@ -1,0 +1,116 @@
+//! A new server receives traffic and counts as up only after it passes its first health check.
+
+#![allow(
+    clippy::disallowed_methods,
+    reason = "simulates the boot time of an instance"
+)]
+
+use std::net::{Ipv4Addr, SocketAddr};
+use std::process::Command;
+use std::time::Duration;
+
+use hafleet_tests::backend::BackendServer;
+use hafleet_tests::elb::{self, AccessKeyPair};
+use hafleet_tests::fleet::FLEET_TIMEOUT;
+use hafleet_tests::load::{Load, LoadPlan};
+use hafleet_tests::host::python;
+use hafleet_tests::request::http_get_from;
+use hafleet_tests::{Fleet, wait_for};
+
+/// The time until the new instance responds. The AWS CLI's waiter polls every 15 s.
+const BOOT_TIME: Duration = Duration::from_secs(8);
+/// The load balancer port and the instance port.
+const PORTS: (u16, u16) = (8080, 8101);
+
+/// Runs `aws elb` with `action` on the load balancer `shop`, and asserts that it succeeds.
+fn aws(fleet: &Fleet, key: &AccessKeyPair, action: &str, instance: Option<Ipv4Addr>, extra_args: &[&str]) {
+    let program = python().expect("Python is installed");
+    let mut command = Command::new(program.with_file_name("aws"));
+    command.arg("elb").args(action.split(' '));
+    command.args(["--load-balancer-name", "shop"]).args(extra_args);
+    command.args(instance.map(|address| format!("--instances={address}")));
+    elb::run_client(fleet, 1, key, command).expect_code(0);
+}
+
+#[test]
+#[ignore = "needs root"]
+fn slow_starting_instance_loses_no_requests() {
+    if python().is_none() {
+        return;
+    }
+    let fleet = Fleet::builder().settings(elb::enable_listener).start();
+    let key = elb::create_key(&fleet, "deploy", "admin");
+    let (port, instance_port) = PORTS;
+    let _old_server = fleet.start_servers([instance_port]);
+    let old = fleet.outside_address();
+    let listener = format!("Protocol=HTTP,LoadBalancerPort={port},InstancePort={instance_port}");
+    let create_args = ["--availability-zones=a", "--listeners", &listener];
+    aws(&fleet, &key, "create-load-balancer", None, &create_args);
+    let check = format!(
+        "Target=HTTP:{instance_port}/,Interval=5,Timeout=2,UnhealthyThreshold=2,HealthyThreshold=10"
+    );
+    aws(
+        &fleet,
+        &key,
+        "configure-health-check",
+        None,
+        &["--health-check", &check],
+    );
+    aws(
+        &fleet,
+        &key,
+        "register-instances-with-load-balancer",
+        Some(old),
+        &[],
+    );
+    let target_of = |number: &usize| SocketAddr::from((fleet.node(*number).address(), port));
+    let targets: Vec<_> = fleet.node_numbers().iter().map(target_of).collect();
+    for target in &targets {
+        wait_for("the first instance serves", FLEET_TIMEOUT, || {
+            http_get_from(fleet.outside(), *target, FLEET_TIMEOUT)
+        });
+    }
+
+    let load = Load::start(
+        fleet.outside(),
+        LoadPlan {
+            targets: targets.clone(),
+            rate: 150,
+        },
+    );
+    let machine = fleet.add_external_host(1);
+    let new = Ipv4Addr::new(10, 77, 0, 201);
+    aws(
+        &fleet,
+        &key,
+        "register-instances-with-load-balancer",
+        Some(new),
+        &[],
+    );
+    let _new_server = std::thread::scope(|scope| {
+        let starting = scope.spawn(|| {
+            std::thread::sleep(BOOT_TIME);
+            BackendServer::start(&machine, (new, instance_port).into(), "new")
+        });
+        aws(&fleet, &key, "wait instance-in-service", Some(new), &[]);
+        assert!(starting.is_finished(), "the instance was in service before it responded");
+        starting.join().expect("the new instance starts")
+    });
+    aws(
+        &fleet,
+        &key,
+        "deregister-instances-from-load-balancer",
+        Some(old),
+        &[],
+    );
+    for target in &targets {
+        wait_for("only the new instance serves", FLEET_TIMEOUT, || {
+            let response = http_get_from(fleet.outside(), *target, FLEET_TIMEOUT);
+            match response {
+                Ok(response) if response.body.ends_with("new") => Ok(()),
+                other => Err(format!("{other:?}")),
+            }
+        });
+    }
+    load.stop_expecting_no_errors();
+}

@@ -1,0 +1,147 @@
+//! Forged gossip about other nodes, sent with a valid node certificate.
+//!
+//! Gossip about a third node cannot be verified. These tests check that no agent panics, that state from an earlier
+//! generation is ignored, and that the victim detects accepted forgeries and recovers after a restart (invariants I5
+//! and I6).
+
+use hafleet_api::v1::{self, node_status::Liveness};
+use hafleet_tests::fleet::FLEET_TIMEOUT;
+use hafleet_tests::forged_gossip::ForgedGossip;
+use hafleet_tests::raw_peer::RawPeer;
+use hafleet_tests::{Fleet, wait_for};
+use tonic::Code;
+
+/// A zone that no real node has.
+const FORGED_ZONE: &str = "nowhere-at-all";
+
+/// The node whose certificate is used to send forged gossip.
+const FORGER: usize = 3;
+
+/// Sends `gossip` to node `receiver` and asserts that the call succeeds.
+#[track_caller]
+fn send_gossip(fleet: &Fleet, receiver: usize, gossip: &ForgedGossip) {
+    let forger = fleet.node(FORGER);
+    let client = RawPeer::new(forger, &forger.settings().identity_dir);
+    let call = gossip.frames(&forger.endpoint());
+    let response = client.call(fleet.node(receiver), "/hafleet.v1.Peer/Gossip", call);
+    assert_eq!(response.as_deref().ok(), Some(&[][..]), "{response:?}");
+}
+
+#[test]
+#[ignore = "needs root"]
+fn only_the_node_itself_can_announce_that_it_leaves() {
+    let (fleet, _) = Fleet::start_serving();
+    let operator = fleet.ca().issue_user("olga", "operator");
+    let user = RawPeer::in_namespace(fleet.outside(), &operator);
+    let leader = fleet.leader_among(&[1, 2, FORGER]);
+    let generation = peer_status(&fleet, leader, FORGER).generation;
+    for number in fleet.node_numbers() {
+        let rejected = user.announce_leave(fleet.node(number), generation, None);
+        let rejected = rejected.expect_err("a user cannot announce a leave");
+        assert_eq!(rejected.code(), Code::PermissionDenied, "{rejected}");
+    }
+    // A 0.2.0 agent relays a user's call in this way even though its node is not leaving.
+    let node = RawPeer::new(fleet.node(FORGER), &fleet.node(FORGER).settings().identity_dir);
+    let rejected = node.announce_leave(fleet.node(leader), generation, Some(&operator));
+    let rejected = rejected.expect_err("the node is not leaving");
+    assert!(rejected.message().contains("has not said"), "{rejected}");
+    let status = fleet.status_of(leader).expect("the agent responds");
+    assert!(status.removed.is_empty(), "{status:#?}");
+
+    // When the node really leaves, it first gossips that it is ineligible to lead, and then relays the same call.
+    fleet.kill_agent(FORGER);
+    let leader = fleet.leader_among(&[1, 2]);
+    let address = fleet.node(FORGER).endpoint();
+    let gossip = ForgedGossip::about(fleet.node(FORGER).id(), generation, &address);
+    let unfit = gossip.with_entry("unfit", "it is leaving the fleet", 1_000_000);
+    send_gossip(&fleet, leader, &unfit);
+    let left = node.announce_leave(fleet.node(leader), generation, Some(&operator));
+    assert!(left.is_ok(), "{left:?}");
+    let status = fleet.status_of(leader).expect("the agent responds");
+    assert_eq!(status.removed[0].node_id, fleet.node(FORGER).id());
+}
+
+fn find_node(status: &v1::FleetStatus, id: &str) -> Option<v1::NodeStatus> {
+    status.nodes.iter().find(|node| node.id == id).cloned()
+}
+
+/// Returns the status of node `number` as seen by node `receiver`.
+fn peer_status(fleet: &Fleet, receiver: usize, number: usize) -> v1::NodeStatus {
+    let status = fleet.status_of(receiver).expect("the agent responds");
+    find_node(&status, fleet.node(number).id()).expect("the node is a member")
+}
+
+/// Waits until node `receiver` sees node `number` as live, in a generation after `generation`, and without forged
+/// state.
+#[track_caller]
+fn wait_until_recovered(fleet: &Fleet, receiver: usize, number: usize, generation: u64) {
+    let id = fleet.node(number).id();
+    wait_for("the victim has recovered", FLEET_TIMEOUT, || {
+        let status = fleet.status_of(receiver)?;
+        let has_recovered = find_node(&status, id).is_some_and(|node| {
+            node.liveness() == Liveness::Live
+                && node.generation > generation
+                && node.zone != FORGED_ZONE
+        });
+        has_recovered.then_some(()).ok_or(format!("{status:#?}"))
+    });
+}
+
+#[test]
+#[ignore = "needs root"]
+fn forged_gossip_causes_no_panic_and_clears_when_the_victim_restarts() {
+    let (fleet, _) = Fleet::start_serving();
+    fleet.kill_agent(FORGER);
+    fleet.leader_among(&[1, 2]);
+    let (receiver, victim) = (2, 1);
+    let (id, address) = (fleet.node(victim).id(), fleet.node(victim).endpoint());
+    let first = peer_status(&fleet, receiver, victim).generation;
+    let gossip_for = |generation| ForgedGossip::about(id, generation, &address);
+
+    // A leadership claim from an earlier generation is ignored despite its high term, and writes continue.
+    let earlier = gossip_for(first - 1)
+        .with_entry("claim", "4000000", 1)
+        .with_entry("zone", FORGED_ZONE, 2);
+    send_gossip(&fleet, receiver, &earlier);
+    let second = fleet.apply(victim, &fleet.spec("second"));
+    fleet.wait_applied(&[1, 2], &second);
+    for number in [1, 2] {
+        let victim_status = peer_status(&fleet, number, victim);
+        assert_eq!(
+            (victim_status.generation, victim_status.zone.as_str()),
+            (first, ""),
+            "{victim_status:#?}"
+        );
+        let status = fleet.status_of(number).expect("the agent responds");
+        let term = status.leadership.clone().unwrap_or_default().term;
+        assert!(term < 4_000_000, "{status:#?}");
+    }
+
+    // Forge future versions in the current generation, which would permanently mask the victim's own updates.
+    send_gossip(&fleet, receiver, &gossip_for(first).with_entry("zone", FORGED_ZONE, 1_000_000));
+    let log = fleet.node(victim).wait_agent_exit();
+    assert!(
+        log.contains("told the fleet what this one never said"),
+        "{log}"
+    );
+    fleet.assert_serves(victim, "second");
+    fleet.node(victim).start_agent();
+    wait_until_recovered(&fleet, receiver, victim, first);
+
+    // Forge a future generation.
+    let later = peer_status(&fleet, receiver, victim).generation + 3_600_000;
+    send_gossip(&fleet, receiver, &gossip_for(later).with_entry("zone", FORGED_ZONE, 1));
+    let log = fleet.node(victim).wait_agent_exit();
+    assert!(log.contains("knows a later run of this node"), "{log}");
+    fleet.node(victim).start_agent();
+    wait_until_recovered(&fleet, receiver, victim, later);
+
+    // The forger's real agent restarts, and the fleet converges.
+    fleet.node(FORGER).start_agent();
+    fleet.wait_formed();
+    fleet.apply_and_wait(receiver, &fleet.spec("third"));
+    for number in fleet.node_numbers() {
+        let log = fleet.node(number).log_tail(usize::MAX);
+        assert!(!log.contains("panicked"), "{log}");
+    }
+}

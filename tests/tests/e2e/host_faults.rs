@@ -1,0 +1,152 @@
+//! Network, address and disk faults on a node's host. Traffic is unaffected, the fleet works around the fault, and the
+//! status reports it.
+
+use std::process::Command;
+use std::time::Duration;
+
+use hafleet_tests::fleet::FLEET_TIMEOUT;
+use hafleet_tests::load::{Load, LoadPlan};
+use hafleet_tests::{Fleet, disk, wait_for};
+
+/// Waits until node `number` reports the problem `problem_id`, or no longer reports it if `should_exist` is false.
+fn wait_for_problem(fleet: &Fleet, number: usize, problem_id: &str, should_exist: bool) {
+    wait_for(&format!("{problem_id} is reported: {should_exist}"), FLEET_TIMEOUT, || {
+        let status = fleet.status_of(number)?;
+        let reported: Vec<_> = status.problems.into_iter().map(|problem| problem.id).collect();
+        match reported.iter().any(|id| id == problem_id) == should_exist {
+            true => Ok(()),
+            false => Err(format!("{reported:?}")),
+        }
+    });
+}
+
+/// Applies a spec and starts a client load on the nodes `numbers`.
+fn start_load(fleet: &Fleet, numbers: &[usize]) -> Load {
+    fleet.apply(1, &fleet.spec("before"));
+    fleet.wait_served("before");
+    let targets = numbers.iter().map(|number| fleet.node(*number).traffic_address());
+    let plan = LoadPlan {
+        targets: targets.collect(),
+        rate: 60,
+    };
+    Load::start(fleet.outside(), plan)
+}
+
+fn assert_none_lost(load: Load) {
+    let outcome = load.stop();
+    assert!(outcome.sent > 100, "{outcome}");
+    assert_eq!(outcome.failed(), 0, "{outcome}");
+}
+
+fn run_on_node(fleet: &Fleet, number: usize, command_line: &str) {
+    let mut args = command_line.split(' ');
+    let mut command = Command::new(args.next().unwrap_or_default());
+    fleet.node(number).namespace().output(command.args(args));
+}
+
+#[test]
+#[ignore = "needs root"]
+fn write_is_relayed_around_a_broken_path() {
+    let fleet = Fleet::builder().start();
+    let leader = fleet.leader();
+    let follower = fleet.follower();
+    let others = fleet.all_except(&[leader, follower]);
+    let load = start_load(&fleet, &fleet.node_numbers());
+    fleet
+        .network()
+        .partition(fleet.node(leader).address(), fleet.node(follower).address());
+    wait_for_problem(&fleet, others[0], "path-cut", true);
+    fleet.apply_and_wait(follower, &fleet.spec("round"));
+    fleet.wait_served("round");
+    // A request addressed to a specific node is also relayed.
+    let shown = fleet
+        .client_for(follower)
+        .run(&["node", "show", &format!("n{leader}")]);
+    shown.expect_code(0);
+    assert_none_lost(load);
+}
+
+#[test]
+#[ignore = "needs root"]
+fn firewalled_node_replicates_over_outbound_connections() {
+    let fleet = Fleet::builder().start();
+    let firewalled = fleet.follower();
+    let load = start_load(&fleet, &fleet.node_numbers());
+    run_on_node(
+        &fleet,
+        firewalled,
+        "iptables -A INPUT ! -i lo -p tcp --dport 7440 -m conntrack --ctstate NEW -j DROP",
+    );
+    fleet.restart_agent(firewalled);
+    let others = fleet.all_except(&[firewalled]);
+    fleet.apply(others[0], &fleet.spec("closed"));
+    fleet.wait_served("closed");
+    wait_for_problem(&fleet, others[0], "path-cut", true);
+    assert_none_lost(load);
+}
+
+#[test]
+#[ignore = "needs root"]
+fn lost_address_is_reported_until_restored() {
+    let fleet = Fleet::builder().start();
+    let affected = fleet.follower();
+    let others = fleet.all_except(&[affected]);
+    let observer = others[0];
+    // Send no load to the address that is about to be removed.
+    let load = start_load(&fleet, &others);
+    let address = fleet.node(affected).address();
+    let change = |args: String| run_on_node(&fleet, affected, &format!("ip address {args} dev eth0"));
+    change(format!("del {address}/24"));
+    change("add 10.77.0.222/24".to_owned());
+    wait_for_problem(&fleet, observer, "address-lost", true);
+    change(format!("add {address}/24"));
+    wait_for_problem(&fleet, observer, "address-lost", false);
+    assert_none_lost(load);
+}
+
+#[test]
+#[ignore = "needs root"]
+fn duplicate_node_is_rejected_and_the_original_keeps_running() {
+    let fleet = Fleet::builder().start();
+    let original = fleet.follower();
+    let process = fleet.node(original).agent_process();
+    let load = start_load(&fleet, &fleet.node_numbers());
+    let clone = fleet.duplicate_node(original);
+    clone.start_agent();
+    clone.wait_logged("looks like its clone");
+    wait_for_problem(&fleet, fleet.all_except(&[original])[0], "twins", true);
+    assert!(process.is_running());
+    fleet.apply_and_wait(original, &fleet.spec("original"));
+    assert_none_lost(load);
+}
+
+#[test]
+#[ignore = "needs root"]
+fn leader_with_a_hung_disk_is_replaced() {
+    if !disk::supports_loop_devices() {
+        return;
+    }
+    let fleet = Fleet::builder().breakable_disks().start();
+    let leader = fleet.leader();
+    let others = fleet.all_except(&[leader]);
+    let load = start_load(&fleet, &fleet.node_numbers());
+    let data = fleet.node(leader).settings().data_dir();
+    // The disk hangs while the agent is writing files, including HAProxy's.
+    fleet.apply(leader, &fleet.spec("amid"));
+    let hanging = disk::freeze(&data);
+    wait_for("another node leads", Duration::from_secs(30), || {
+        let status = fleet.status_of(others[0])?;
+        let leader_id = status.leadership.unwrap_or_default().leader;
+        match leader_id.is_empty() || leader_id == format!("n{leader}") {
+            true => Err(leader_id),
+            false => Ok(()),
+        }
+    });
+    wait_for_problem(&fleet, others[0], "disk-fails", true);
+    let revision = fleet.apply(others[0], &fleet.spec("hung"));
+    fleet.wait_applied(&others, &revision);
+    drop(hanging);
+    fleet.wait_converged(&revision);
+    wait_for_problem(&fleet, others[0], "disk-fails", false);
+    assert_none_lost(load);
+}

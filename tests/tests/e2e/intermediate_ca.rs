@@ -1,0 +1,137 @@
+//! The fleet's intermediate CA: every node can admit nodes and issue or revoke user certificates, and revoking a node
+//! replaces the CA.
+
+use std::net::TcpListener;
+use std::path::Path;
+
+use hafleet_api::v1::{self, node_status::Liveness};
+use hafleet_tests::fleet::FLEET_TIMEOUT;
+use hafleet_tests::terminal::Terminal;
+use hafleet_tests::{CliClient, Fleet, wait_for, wait_until};
+
+fn path_str(path: &Path) -> &str {
+    path.to_str().expect("a UTF-8 path")
+}
+
+/// Waits until node `number` reports an intermediate CA and exactly `ids` as live, and returns its status.
+fn wait_live(fleet: &Fleet, number: usize, ids: &[&str]) -> v1::FleetStatus {
+    wait_for("the expected nodes are live", FLEET_TIMEOUT, || {
+        let status = fleet.client_for(number).status()?;
+        let live = status.nodes.iter();
+        let live = live.filter(|node| node.liveness() == Liveness::Live);
+        let live: Vec<_> = live.map(|node| node.id.as_str()).collect();
+        match live == ids && !status.issuer.is_empty() {
+            true => Ok(status),
+            false => Err(format!("{status:#?}")),
+        }
+    })
+}
+
+#[test]
+#[ignore = "needs root"]
+fn any_node_issues_certificates_and_node_revocation_replaces_the_ca() {
+    let mut fleet = Fleet::builder().nodes(4).prepare();
+    (1..=3).for_each(|number| fleet.node(number).start_agent());
+    wait_until("three nodes elect a leader", FLEET_TIMEOUT, || {
+        let status = fleet.client_for(1).status();
+        status.is_ok_and(|status| {
+            let leadership = status.leadership.unwrap_or_default();
+            status.nodes.len() == 3 && !leadership.leader.is_empty()
+        })
+    });
+    let ca_directory = fleet.ca().directory().clone();
+    let run_with_root_ca = |fleet: &Fleet, args: &[&str]| {
+        let args = [&["pki"], args, &["--authority", path_str(&ca_directory)]].concat();
+        fleet.client_for(1).run(&args).expect_code(0)
+    };
+    run_with_root_ca(&fleet, &["issuer"]);
+    let old_ca = wait_live(&fleet, 1, &["n1", "n2", "n3"]).issuer;
+    let repeated = run_with_root_ca(&fleet, &["issuer"]);
+    assert!(repeated.stdout.contains("already"), "{repeated}");
+
+    // No token is issued while another process holds the join port.
+    let address = fleet.node(3).address();
+    let port_holder = (fleet.node(3).namespace()).run(|| TcpListener::bind((address, 7441)));
+    let rejected = fleet.client_for(3).run(&["node", "token", "n4"]);
+    assert!(
+        port_holder.is_ok() && rejected.code == Some(1) && rejected.stderr.contains("issuer.port"),
+        "{port_holder:?} {rejected}"
+    );
+    drop(port_holder);
+
+    // A node joins with a token from n3, which received the intermediate CA only by replication.
+    let token = fleet.client_for(3).run(&["node", "token", "n4"]);
+    let token = token.expect_code(0).stdout.trim().to_owned();
+    let token = fleet.scratch().file("token", &token);
+    let identity = fleet.scratch().directory("joined").join("n4");
+    let joining_client = CliClient {
+        namespace: Some(fleet.node(4).namespace()),
+        endpoints: Vec::new(),
+        identity: None,
+        scratch: fleet.scratch(),
+    };
+    let args = ["pki", "join", "--token-file", path_str(&token), "--out"];
+    let joined = joining_client.run(&[&args[..], &[path_str(&identity)]].concat());
+    joined.expect_code(0);
+    let settings = fleet.node_mut(4).settings_mut();
+    settings.identity_dir.clone_from(&identity);
+    fleet.node(4).start_agent();
+    wait_live(&fleet, 1, &["n1", "n2", "n3", "n4"]);
+
+    // User certificates are issued without the root CA's key.
+    let bob = fleet.ca().directory().with_file_name("bob");
+    let args = ["pki", "issue", "--person", "bob", "--role", "operator"];
+    let issued = fleet
+        .client_for(2)
+        .run(&[&args[..], &["--out", path_str(&bob)]].concat());
+    issued.expect_code(0);
+    let run_as_bob = |numbers: &[usize]| fleet.client_as("bob", numbers).run(&["nodes"]);
+    for number in fleet.node_numbers() {
+        run_as_bob(&[number]).expect_code(0);
+    }
+    // A request for another node is forwarded with only bob's certificate.
+    let revision = fleet.apply(3, &fleet.spec("first"));
+    fleet.wait_applied(&[1, 2, 3, 4], &revision);
+    let forwarded = fleet.client_as("bob", &[4]).run(&["node", "reload", "n1"]);
+    forwarded.expect_code(0);
+    let revoke = ["pki", "revoke", "--person", "bob"];
+    let warning = "the certificates of bob never count again";
+    let exit_code = Terminal::run_with_confirmation(&fleet.client_for(3), &revoke, warning, "n\n");
+    assert_eq!(exit_code, Some(3));
+    run_as_bob(&[3]).expect_code(0);
+    fleet.client_for(3).run(&revoke).expect_code(0);
+    let is_rejected = |number: usize| {
+        let rejected = run_as_bob(&[number]);
+        rejected.code == Some(3) && rejected.stderr.contains("has been revoked")
+    };
+    for number in [1, 4] {
+        wait_until("the node rejects the revoked user", FLEET_TIMEOUT, || {
+            is_rejected(number)
+        });
+    }
+
+    let revoke = ["revoke", "--node", "n2", "--publish"];
+    for args in [&revoke[..], &["issuer", "--replace"]] {
+        let args = [&["pki"], args, &["--authority", path_str(&ca_directory)]].concat();
+        let warning = "people need another certificate, and nodes that are off need a token";
+        let exit_code = Terminal::run_with_confirmation(&fleet.client_for(1), &args, warning, "n\n");
+        assert_eq!(exit_code, Some(3), "{args:?}");
+    }
+    // An admin whose certificate comes from the old intermediate CA revokes the node, and keeps access.
+    let carol = fleet.ca().directory().with_file_name("carol");
+    let args = ["pki", "issue", "--person", "carol", "--role", "admin"];
+    let issued = fleet
+        .client_for(2)
+        .run(&[&args[..], &["--out", path_str(&carol)]].concat());
+    issued.expect_code(0);
+    let carol = fleet.client_as("carol", &[1]);
+    let args = [&["pki"], &revoke[..], &["--authority", path_str(&ca_directory)]].concat();
+    carol.run(&args).expect_code(0);
+    carol.run(&["nodes"]).expect_code(0);
+    let new_ca = wait_live(&fleet, 1, &["n1", "n3", "n4"]).issuer;
+    assert_ne!(old_ca, new_ca);
+    wait_live(&fleet, 4, &["n1", "n3", "n4"]);
+    let revision = fleet.apply(3, &fleet.spec("without-n2"));
+    fleet.wait_applied(&[1, 3, 4], &revision);
+    wait_until("the user stays revoked", FLEET_TIMEOUT, || is_rejected(3));
+}

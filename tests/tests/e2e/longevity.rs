@@ -1,0 +1,394 @@
+//! A fleet that is set up as the manual describes, runs under the packaged unit, and is then left unattended for years.
+//! The tests move the wall clock of all machines and of the name server; monotonic timers are unaffected.
+
+use std::fs;
+use std::path::{Path, PathBuf};
+use std::process::Command;
+use std::time::Duration;
+
+use hafleet_tests::site::{SiteMachine, AGENT_LOG, OUTSIDE_ADDRESS, MachineOutput, Site, AGENT_UNIT};
+use hafleet_tests::knot::{Knot, TSIG_SECRET};
+use hafleet_tests::released::Release;
+use hafleet_tests::released::fleet::INIT_ARCHIVE;
+use hafleet_tests::{clock, is_long_run, wait_for};
+use jiff::Timestamp;
+
+const DAY: i64 = 86_400;
+/// The time that a fleet may take to recover automatically.
+const WAIT_TIMEOUT: Duration = Duration::from_secs(60);
+/// The path, on the machines, of the file that sets their clock.
+const CLOCK_FILE: &str = "/srv/clock";
+/// The machine that joins and dies on each simulated day.
+const TEMPORARY_NODE: u8 = 4;
+
+/// A fleet's machines and name server, with a simulated date.
+struct AgingFleet {
+    machines: Vec<SiteMachine>,
+    knot: Knot,
+    site: Site,
+    clock: PathBuf,
+    /// The name server's clock file. This clock never moves backwards, because knotd would wait until it had caught up.
+    knot_clock: PathBuf,
+    /// The offset of day 0 from the real time, in seconds.
+    start_offset: i64,
+    day: i64,
+}
+
+impl AgingFleet {
+    /// Creates a site with a name server and no machines, where day 0 is `start`.
+    fn at(site: Site, start: Timestamp) -> Self {
+        let clock = site.shared_dir().join("clock");
+        fs::write(site.shared_dir().join("dns.key"), TSIG_SECRET).expect("a file");
+        let start_offset = start.as_second() - Timestamp::now().as_second();
+        clock::write_offset(&clock, start_offset);
+        let knot_clock = site.shared_dir().join("knot-clock");
+        let environment = clock::env_with_offset(&knot_clock, start_offset);
+        let knot = site.outside.run(|| Knot::start_at(OUTSIDE_ADDRESS, environment));
+        Self {
+            machines: Vec::new(),
+            knot,
+            site,
+            clock,
+            knot_clock,
+            start_offset,
+            day: 0,
+        }
+    }
+
+    /// Sets up three machines as the manual describes, starting at `start`. Returns `None` if systemd cannot boot here.
+    fn start(start: Timestamp) -> Option<Self> {
+        let mut fleet = Self::at(Site::new(), start);
+        let first = fleet.machine(1)?;
+        fleet
+            .run(&first, "hafleet init --fleet shop")
+            .expect_code(0);
+        // Move the root CA away, as `hafleet init` instructs.
+        fleet
+            .run(&first, "mv /etc/hafleet/authority /root/safe")
+            .expect_code(0);
+        fleet.machines.push(first);
+        for number in [2, 3] {
+            fleet.add(number)?;
+        }
+        fleet.apply();
+        fleet.wait_healthy();
+        Some(fleet)
+    }
+
+    /// Restores the fleet that release 596981f created with `hafleet init` and `node token`. All certificates but the
+    /// first node's are valid for 30 days, and the root CA is in `/srv/authority`.
+    fn from_release() -> Option<Self> {
+        let site = Site::new();
+        let shared = site.shared_dir();
+        let archive = Release::named("596981f").path(INIT_ARCHIVE);
+        let unpacked = Command::new("tar")
+            .arg("-xzf")
+            .arg(archive)
+            .arg("-C")
+            .arg(&shared)
+            .status();
+        assert!(unpacked.expect("tar starts").success());
+        let created_at = fs::read_to_string(shared.join("made")).expect("the fleet's creation time");
+        let mut fleet = Self::at(site, created_at.trim().parse().expect("a valid timestamp"));
+        for number in 1..=3 {
+            let machine = fleet.machine(number)?;
+            let files = format!("/srv/lb{number}/.");
+            // Give the admin an identity on every machine.
+            let copied = machine.run("cp", &["-a", "/srv/lb1/root", &files, "/"]);
+            copied.expect_code(0);
+            machine.systemd.systemctl_checked(&["start", AGENT_UNIT]);
+            fleet.machines.push(machine);
+        }
+        Some(fleet)
+    }
+
+    fn machine(&self, number: u8) -> Option<SiteMachine> {
+        let mut environment = clock::env_for_file(Path::new(CLOCK_FILE));
+        environment.insert(
+            "HAFLEET_AGENT_DNS_KEYS__FLEET__SECRET_FILE".to_owned(),
+            "/srv/dns.key".to_owned(),
+        );
+        self.site.boot_with_agent_unit(number, &environment)
+    }
+
+    /// Boots a new machine and joins it to the fleet.
+    fn add(&mut self, number: u8) -> Option<()> {
+        let machine = self.machine(number)?;
+        self.join(machine);
+        Some(())
+    }
+
+    /// Joins `machine` with a token from the machine that joined last.
+    fn join(&mut self, machine: SiteMachine) {
+        let host = self.machines.last().expect("the fleet has a machine");
+        let token = self.hafleet(host, &format!("node token {}", machine.name));
+        let token = token.expect_code(0).text;
+        let token = token.lines().find(|line| line.starts_with("hafleet-join"));
+        let join = format!(
+            "HAFLEET_JOIN_TOKEN={} hafleet init --join {}",
+            token.expect("a token"),
+            host.name
+        );
+        self.run(&machine, &join).expect_code(0);
+        self.machines.push(machine);
+    }
+
+    /// Runs `line` as root on `machine`, with the simulated clock.
+    fn run(&self, machine: &SiteMachine, line: &str) -> MachineOutput {
+        let clock = clock::env_for_file(Path::new(CLOCK_FILE)).into_iter();
+        let clock = clock.map(|(name, value)| format!("{name}={value}"));
+        let args: Vec<_> = clock
+            .chain(["HOME=/root", "USER=root", "sh", "-c"].map(str::to_owned))
+            .chain([format!("cd /root && {line}")])
+            .collect();
+        let args: Vec<_> = args.iter().map(String::as_str).collect();
+        machine.run("env", &args)
+    }
+
+    /// Runs `hafleet` as root on `machine`. If the output suggests issuing an admin certificate first, does so and
+    /// retries.
+    fn hafleet(&self, machine: &SiteMachine, args: &str) -> MachineOutput {
+        let output = self.run(machine, &format!("hafleet {args}"));
+        let mut lines = output.text.lines().map(str::trim);
+        let Some(suggested) = lines.find(|line| line.starts_with("hafleet pki issue")) else {
+            return output;
+        };
+        self.run(machine, suggested).expect_code(0);
+        self.run(machine, &format!("hafleet {args}"))
+    }
+
+    /// Sets the clock to `day`, and triggers the certificate check that agents otherwise run every minute.
+    fn advance_to(&mut self, day: i64) {
+        self.day = day;
+        let seconds = self.start_offset + day * DAY;
+        clock::write_offset(&self.clock, seconds);
+        clock::write_offset(&self.knot_clock, seconds);
+        for machine in &self.machines {
+            let touched = machine.run("touch", &["/var/lib/hafleet/identity/looked-at"]);
+            touched.expect_code(0);
+        }
+    }
+
+    /// Waits until the first line of `status` contains `summary` on every machine, and the fleet's DNS name resolves to
+    /// all of them.
+    #[track_caller]
+    fn wait_status(&self, summary: &str) {
+        let mut addresses: Vec<_> = self
+            .machines
+            .iter()
+            .map(|machine| machine.address.to_string())
+            .collect();
+        addresses.sort();
+        for machine in &self.machines {
+            wait_for("status and DNS are as expected", WAIT_TIMEOUT, || {
+                let output = self.hafleet(machine, "status");
+                let published = self.knot.addresses("www.example.com.");
+                let has_summary = output
+                    .text
+                    .lines()
+                    .next()
+                    .is_some_and(|line| line.contains(summary));
+                match has_summary && published == addresses {
+                    true => Ok(()),
+                    false => Err(format!("day {}: {published:?}\n{}", self.day, output.text)),
+                }
+            });
+        }
+    }
+
+    fn wait_healthy(&self) {
+        self.wait_status("all is well");
+    }
+
+    fn apply(&self) {
+        let server = self.knot.address();
+        let spec = format!(
+            "version: 1\nfrontends: [{{name: web, binds: [{{port: 80}}], default_backend: app}}]\n\
+             backends: [{{name: app, servers: [{{name: s1, address: {OUTSIDE_ADDRESS}, port: 8001, weight: {}}}]}}]\n\
+             dns: {{records: [{{zone: example.com, name: www.example.com, ttl: 5s, \
+             provider: {{rfc2136: {{server: \"{server}\", key: fleet}}}}}}]}}\n",
+            self.day % 200 + 1
+        );
+        let last = self.machines.last().expect("the fleet has a machine");
+        last.systemd.write("/root/spec.yaml", &spec);
+        self.hafleet(last, "apply spec.yaml --wait 30s")
+            .expect_code(0);
+    }
+
+    /// Asserts that the fleet accepts a spec, a new user and a new node, and can remove that node after it dies.
+    fn assert_works(&mut self) {
+        self.wait_healthy();
+        // Open connections would hide expired certificates, so a restart forces new handshakes.
+        let restarted = self.machines.last().expect("the fleet has a machine");
+        restarted.systemd.systemctl_checked(&["restart", AGENT_UNIT]);
+        self.wait_healthy();
+        self.apply();
+        let (first, user) = (&self.machines[0], format!("p{}", self.day));
+        let issue = format!("pki issue --person {user} --out {user}");
+        self.hafleet(first, &issue).expect_code(0);
+        let list_nodes = format!(
+            "hafleet --identity {user} --endpoint {} nodes",
+            restarted.name
+        );
+        self.run(first, &list_nodes).expect_code(0);
+
+        self.add(TEMPORARY_NODE).expect("systemd boots again");
+        self.wait_healthy();
+        drop(self.machines.pop());
+        wait_for("a dead node can be removed", WAIT_TIMEOUT, || {
+            let removed = self.hafleet(&self.machines[0], &format!("node remove lb{TEMPORARY_NODE}"));
+            (removed.code == Some(0)).then_some(()).ok_or(removed.text)
+        });
+        self.wait_healthy();
+    }
+
+    fn assert_works_on_days(&mut self, days: &[i64]) {
+        for day in days {
+            self.advance_to(*day);
+            self.assert_works();
+            eprintln!("day {day}: healthy");
+        }
+    }
+}
+
+impl Drop for AgingFleet {
+    fn drop(&mut self) {
+        if std::thread::panicking() {
+            for machine in &self.machines {
+                let log = machine.read(AGENT_LOG);
+                let lines: Vec<_> = log.lines().rev().take(40).collect();
+                let lines: Vec<_> = lines.into_iter().rev().collect();
+                eprintln!("--- end of the log of {}:\n{}", machine.name, lines.join("\n"));
+            }
+        }
+    }
+}
+
+#[test]
+#[ignore = "needs root"]
+fn unattended_fleet_keeps_working() {
+    let Some(mut fleet) = AgingFleet::start(Timestamp::now()) else {
+        return;
+    };
+    // The next test covers the time up to day 500.
+    fleet.assert_works_on_days(&[0, 21, 45]);
+    if is_long_run() {
+        fleet.assert_works_on_days(&[67, 91, 120, 364, 366, 730, 3_650]);
+    }
+}
+
+/// This also works without the machine on which the fleet was created.
+#[test]
+#[ignore = "needs root"]
+fn node_rejoins_automatically_after_a_year_offline() {
+    let Some(mut fleet) = AgingFleet::start(Timestamp::now()) else {
+        return;
+    };
+    fleet.advance_to(5);
+    drop(fleet.machines.remove(0));
+    fleet
+        .hafleet(&fleet.machines[0], "node remove lb1")
+        .expect_code(0);
+    fleet.add(5).expect("systemd boots again");
+    fleet.wait_healthy();
+
+    fleet.advance_to(10);
+    let offline = fleet.machines.remove(1);
+    offline.systemd.systemctl_checked(&["stop", AGENT_UNIT]);
+    // HAProxy keeps running after its agent has stopped.
+    offline.run("pkill", &["-x", "haproxy"]).expect_code(0);
+    for day in [30, 91, 366, 500] {
+        fleet.advance_to(day);
+        fleet.wait_status("1 problem");
+    }
+    // Many machines boot with a clock in the past, until a time server responds.
+    clock::write_offset(&fleet.clock, -2_500 * DAY);
+    offline.systemd.systemctl_checked(&["start", AGENT_UNIT]);
+    wait_for("the agent waits for a valid clock", WAIT_TIMEOUT, || {
+        let status_text = offline.systemd.property(AGENT_UNIT, "StatusText");
+        let is_waiting = status_text.contains("is not valid before");
+        is_waiting.then_some(()).ok_or(status_text)
+    });
+    fleet.machines.push(offline);
+    fleet.advance_to(500);
+    fleet.assert_works();
+}
+
+#[test]
+#[ignore = "needs root"]
+fn removed_node_needs_a_token_to_rejoin_after_a_month() {
+    let Some(mut fleet) = AgingFleet::start(Timestamp::now()) else {
+        return;
+    };
+    for (days, rejoins) in [(20, true), (40, false)] {
+        let removed = fleet.machines.pop().expect("the fleet has a machine");
+        removed.systemd.systemctl_checked(&["stop", AGENT_UNIT]);
+        let remove = format!("node remove {}", removed.name);
+        fleet.hafleet(&fleet.machines[0], &remove).expect_code(0);
+        fleet.advance_to(fleet.day + days);
+        fleet.wait_healthy();
+        removed.systemd.systemctl_checked(&["start", AGENT_UNIT]);
+        if rejoins {
+            fleet.machines.push(removed);
+        } else {
+            wait_for("status explains how to rejoin", WAIT_TIMEOUT, || {
+                let output = fleet.hafleet(&removed, "status").text;
+                let has_hint = output.contains("hafleet init --join");
+                has_hint.then_some(()).ok_or(output)
+            });
+            fleet.join(removed);
+        }
+        fleet.wait_healthy();
+    }
+}
+
+#[test]
+#[ignore = "needs root"]
+fn survives_the_year_2038() {
+    if !is_long_run() {
+        eprintln!("skipped: only `make test-long` runs past the year 2037");
+        return;
+    }
+    let start = "2037-12-01T00:00:00Z".parse().expect("a valid timestamp");
+    let Some(mut fleet) = AgingFleet::start(start) else {
+        return;
+    };
+    fleet.assert_works_on_days(&[0, 21, 45, 67]);
+}
+
+#[test]
+#[ignore = "needs root"]
+fn fleet_of_an_earlier_release_gets_an_intermediate_ca() {
+    let Some(mut fleet) = AgingFleet::from_release() else {
+        return;
+    };
+    let create_intermediate = "hafleet pki issuer --authority /srv/authority";
+    fleet.apply();
+    fleet.wait_status("all is well");
+    let output = fleet.hafleet(&fleet.machines[0], "status");
+    output.expect_output(&["Nodes do not renew their certificates"]);
+    fleet.run(&fleet.machines[0], create_intermediate).expect_code(0);
+    fleet.advance_to(25);
+    fleet.assert_works();
+}
+
+/// The certificates of all nodes but the first have expired, so the fleet has lost its quorum.
+#[test]
+#[ignore = "needs root"]
+fn intermediate_ca_recovers_a_fleet_with_expired_certificates() {
+    let Some(mut fleet) = AgingFleet::from_release() else {
+        return;
+    };
+    fleet.apply();
+    fleet.wait_healthy();
+    fleet.advance_to(100);
+    for machine in &fleet.machines {
+        machine.systemd.systemctl_checked(&["restart", AGENT_UNIT]);
+    }
+    for machine in &fleet.machines {
+        fleet
+            .run(machine, "hafleet pki issuer --authority /srv/authority")
+            .expect_code(0);
+    }
+    fleet.assert_works();
+}

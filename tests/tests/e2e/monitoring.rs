@@ -1,0 +1,310 @@
+//! Monitoring: status, health checks, Prometheus metrics, StatsD and OpenTelemetry traces.
+
+use std::collections::BTreeSet;
+use std::fs;
+use std::path::Path;
+use std::process::Command;
+
+use hafleet_tests::fleet::{FLEET_TIMEOUT, committed_revision};
+use hafleet_tests::host::{python, repository_root};
+use hafleet_tests::prometheus::{AlertTiming, Prometheus, SCRAPE_TOKEN, enable_monitoring};
+use hafleet_tests::statsd::{self, Statsd};
+use hafleet_tests::{CliClient, Fleet, wait_for};
+use opentelemetry_proto::tonic::collector::trace::v1::ExportTraceServiceRequest;
+use opentelemetry_proto::tonic::trace::v1::Span;
+use prost::Message as _;
+use serde_json::Value;
+
+/// Starts a fleet whose agents export Prometheus metrics and push StatsD metrics to localhost.
+fn start_monitored_fleet() -> Fleet {
+    let builder = Fleet::builder().settings(|settings| {
+        enable_monitoring(settings);
+        let receiver = "[statsd]\nreceivers = [\"127.0.0.1\"]\ninterval = \"1s\"\n";
+        settings.extra_sections.push(receiver.to_owned());
+    });
+    builder.start()
+}
+
+/// Returns a spec with one health-checked external server on `port`.
+fn health_checked_spec(fleet: &Fleet, port: u16) -> String {
+    let server = fleet.outside_address();
+    format!(
+        "version: 1\nfrontends:\n- {{name: web, binds: [{{address: node, port: 8080}}], default_backend: app}}\n\
+         backends:\n- name: app\n  health_check: {{type: tcp, interval: 300ms}}\n  servers:\n\
+         \x20 - {{name: s1, address: {server}, port: {port}}}\n"
+    )
+}
+
+/// Runs `program` in the namespace of `client` and returns its stdout.
+fn stdout_of(client: &CliClient<'_>, program: &str, arguments: &[&str]) -> String {
+    let mut command = Command::new(program);
+    command.args(arguments);
+    client.run_command(command).expect_code(0).stdout
+}
+
+/// Fetches `path` from the HTTP listener of node `number` with the scrape token.
+fn fetch_page(fleet: &Fleet, number: usize, path: &str) -> String {
+    let url = format!("https://{}:7443{path}", fleet.node(number).address());
+    let token = format!("Authorization: Bearer {SCRAPE_TOKEN}");
+    let arguments = ["-sSk", "--max-time", "20", "-H", &token, &url];
+    stdout_of(&fleet.client(), "curl", &arguments)
+}
+
+fn http_status(fleet: &Fleet, number: usize, path: &str) -> String {
+    let url = format!("https://{}:7443{path}", fleet.node(number).address());
+    let arguments = ["-sk", "-o", "/dev/null", "-w", "%{http_code}", &url];
+    stdout_of(&fleet.client(), "curl", &arguments)
+}
+
+#[test]
+#[ignore = "needs root"]
+fn apply_fails_and_can_roll_back_when_a_backend_goes_down() {
+    let fleet = start_monitored_fleet();
+    let _server = fleet.start_servers([8101]);
+    let client = fleet.client();
+    let good = client.apply(&health_checked_spec(&fleet, 8101), &["--wait", "30s"]);
+    let good = committed_revision(&good);
+    assert!(client.run(&["check", "health"]).code == Some(0));
+
+    let bad = client.apply(&health_checked_spec(&fleet, 8199), &["--wait", "30s"]);
+    assert_eq!(bad.code, Some(1), "{bad}");
+    assert!(bad.stderr.contains("app has no server up"), "{bad}");
+    assert!(
+        bad.stderr.contains(&format!("hafleet rollback {good}")),
+        "{bad}"
+    );
+    // HAProxy does not report the result of a check while the next check is running.
+    wait_for("the status reports the backend as down", FLEET_TIMEOUT, || {
+        let status = client.run(&["status"]).expect_code(0).stdout;
+        let expected = ["clients notice 1 problem", "Connection refused"];
+        let is_reported = expected.iter().all(|expected| status.contains(expected));
+        is_reported.then_some(()).ok_or(status)
+    });
+    let check = client.run(&["check", "health"]);
+    assert_eq!(check.code, Some(2), "{check}");
+    let servers = client.run(&["servers", "app"]).expect_code(0);
+    assert!(
+        servers.stdout.contains("app/s1") && servers.stdout.contains("DOWN"),
+        "{servers}"
+    );
+    let misspelled = client.run(&["servers", "apb"]);
+    assert!(misspelled.stderr.contains("did you mean \"app\""), "{misspelled}");
+
+    client
+        .apply(&health_checked_spec(&fleet, 8101), &["--wait", "30s"])
+        .expect_code(0);
+    // Changing a server's address resets its state, so it is not down until the new address has been checked.
+    let status = client.run(&["status"]).expect_code(0);
+    assert!(status.stdout.contains("all is well"), "{status}");
+    let options = ["--wait", "30s", "--rollback-on-failure"];
+    let rolled_back = client.apply(&health_checked_spec(&fleet, 8199), &options);
+    assert_eq!(rolled_back.code, Some(1), "{rolled_back}");
+    assert!(rolled_back.stderr.contains("rolled back to"), "{rolled_back}");
+    let spec = client.run(&["spec", "get"]).expect_code(0);
+    assert!(spec.stdout.contains("8101"), "{spec}");
+}
+
+#[test]
+#[ignore = "needs root"]
+fn prometheus_scrapes_metrics_and_problems() {
+    let fleet = start_monitored_fleet();
+    let _server = fleet.start_servers([8101]);
+    let client = fleet.client();
+    client
+        .apply(&health_checked_spec(&fleet, 8101), &["--wait", "30s"])
+        .expect_code(0);
+
+    let metrics = fetch_page(&fleet, 1, "/metrics");
+    let file = fleet.scratch().file("metrics.txt", &metrics);
+    let lint = format!("promtool check metrics < {}", file.display());
+    assert_eq!(stdout_of(&client, "bash", &["-c", &lint]), "");
+    assert_eq!(http_status(&fleet, 1, "/metrics"), "401");
+    assert_eq!(http_status(&fleet, 1, "/live"), "200");
+    assert_eq!(http_status(&fleet, 2, "/ready"), "200");
+    client.run(&["node", "drain", "n2"]).expect_code(0);
+    wait_for("n2 is no longer ready", FLEET_TIMEOUT, || {
+        match http_status(&fleet, 2, "/ready") {
+            status if status == "503" => Ok(()),
+            other => Err(other),
+        }
+    });
+
+    let prometheus = Prometheus::start(&fleet, AlertTiming::Shipped);
+    let wait = |description: &str, expression: &str, count| prometheus.wait_series(description, expression, count);
+    wait("all agents are scraped", "up == 1", 3);
+    wait("there is one leader", "hafleet_is_leader == 1", 1);
+    wait(
+        "HAProxy metrics are exported",
+        "haproxy_backend_active_servers{proxy=\"app\"} == 1",
+        3,
+    );
+    assert!(prometheus.series("hafleet_problem").is_empty());
+    client.apply(&health_checked_spec(&fleet, 8199), &[]).expect_code(0);
+    wait(
+        "the problem is reported once",
+        "hafleet_problem{id=\"backend-down\"}",
+        1,
+    );
+    wait(
+        "the alert is active",
+        "ALERTS{alertname=\"HafleetBackendDown\"}",
+        1,
+    );
+    fleet.kill_agent(3);
+    wait("the dead node is reported", "hafleet_problem{id=\"node-silent\"}", 1);
+}
+
+/// Returns the series in a metrics page, with sorted labels other than `fleet` and `node`. Series with the value NaN
+/// are omitted.
+fn series(page: &str) -> BTreeSet<String> {
+    let lines = page.lines().filter(|line| !line.starts_with('#'));
+    let lines = lines.filter_map(|line| line.rsplit_once(' '));
+    let samples = lines.filter(|(_, value)| *value != "NaN");
+    let samples = samples.map(|(series, _)| {
+        let (name, labels) = series.split_once('{').unwrap_or((series, ""));
+        let labels = labels.trim_end_matches(['}', ',']).split(',');
+        let is_haproxy_label = |label: &&str| !label.starts_with("fleet=") && !label.starts_with("node=");
+        let mut labels: Vec<_> = labels.filter(is_haproxy_label).collect();
+        labels.sort_unstable();
+        format!("{name} {}", labels.join(","))
+    });
+    samples.collect()
+}
+
+#[test]
+#[ignore = "needs root"]
+fn haproxy_metrics_match_the_built_in_exporter() {
+    let fleet = Fleet::builder().nodes(1).settings(enable_monitoring).start();
+    let _server = fleet.start_servers([8101]);
+    let spec = health_checked_spec(&fleet, 8101).replace(
+        "frontends:\n",
+        "frontends:\n- name: exporter\n  binds: [{address: 127.0.0.1, port: 8405}]\n\
+         \x20 raw: [\"option socket-stats\", \"http-request use-service prometheus-exporter\"]\n",
+    );
+    fleet.apply_and_wait(1, &spec);
+    let arguments = ["-sS", "--max-time", "20", "http://127.0.0.1:8405/metrics"];
+    let built_in = fleet.node(1).namespace().run(|| {
+        let output = Command::new("curl").args(arguments).output();
+        output.expect("curl is installed").stdout
+    });
+    let built_in = series(&String::from_utf8_lossy(&built_in));
+    assert!(built_in.len() > 200, "{built_in:?}");
+    let exported = series(&fetch_page(&fleet, 1, "/metrics"));
+    // The agent omits a legacy alias of another metric, check results that did not occur, and the code of a check that
+    // has none.
+    let is_required = |name: &String| {
+        !name.starts_with("haproxy_backend_agg_server_check_status ")
+            && !name.starts_with("haproxy_server_check_status ")
+            && !name.starts_with("haproxy_server_check_code ")
+    };
+    let missing: Vec<_> = built_in
+        .difference(&exported)
+        .filter(|name| is_required(name))
+        .collect();
+    assert!(missing.is_empty(), "{missing:#?}");
+}
+
+/// Decodes all spans that the OTLP receiver has written to `file`.
+fn spans(file: &Path) -> Vec<Span> {
+    let text = fs::read_to_string(file).unwrap_or_default();
+    let lines = text.lines().map(|line| {
+        let bytes = (0..line.len()).step_by(2);
+        let bytes = bytes.map(|offset| u8::from_str_radix(&line[offset..offset + 2], 16).expect("hex"));
+        let bytes: Vec<_> = bytes.collect();
+        ExportTraceServiceRequest::decode(&*bytes).expect("an OTLP message")
+    });
+    let scopes = lines.flat_map(|message| message.resource_spans);
+    let scopes = scopes.flat_map(|resource| resource.scope_spans);
+    scopes.flat_map(|scope| scope.spans).collect()
+}
+
+#[test]
+#[ignore = "needs root"]
+fn apply_produces_one_trace_across_all_nodes() {
+    let Some(python) = python() else { return };
+    let collector = "http://10.77.0.1:4317";
+    let builder = Fleet::builder().settings(move |settings| {
+        settings.extra_sections = vec![format!("[traces]\notlp = {collector:?}\n")];
+    });
+    let fleet = builder.start();
+    assert!(collector.contains(&fleet.outside_address().to_string()));
+    let client = fleet.client();
+    let spec = health_checked_spec(&fleet, 8101);
+    let explained = client.apply(&spec, &["--explain"]).expect_code(0);
+    for expected in [
+        "prepare the call",
+        "check with HAProxy",
+        "start the new process",
+        "n1",
+        "n2",
+        "n3",
+    ] {
+        assert!(explained.stdout.contains(expected), "{explained}");
+    }
+    // An unreachable collector delays nothing, and receives all spans once it is up.
+    wait_for("the export failure is reported", FLEET_TIMEOUT, || {
+        let status = client.run(&["status"]);
+        match status.stdout.contains("cannot send its traces") {
+            true => Ok(()),
+            false => Err(status.to_string()),
+        }
+    });
+    let file = fleet.scratch().new_path("spans");
+    let mut receiver = Command::new(python);
+    receiver
+        .arg(repository_root().join("tests/python/otlp_receiver.py"))
+        .arg(format!("{}:4317", fleet.outside_address()))
+        .arg(&file);
+    let mut receiver = fleet.outside().spawn(&mut receiver);
+    let trace = client.run(&["spec", "explain", "--output", "json"]);
+    let trace: Value = trace.expect_code(0).json();
+    let trace_id = trace["trace_id"].as_str().expect("a trace ID");
+    let spans = wait_for("all nodes have sent their spans", FLEET_TIMEOUT, || {
+        let spans = spans(&file);
+        let applies = spans.iter().filter(|span| span.name == "apply spec");
+        match applies.count() {
+            3 => Ok(spans),
+            count => Err(format!("{count} of 3")),
+        }
+    });
+    let root = spans.iter().find(|span| span.parent_span_id.is_empty());
+    let root = root.expect("the leader's root span");
+    assert_eq!(root.name, "write spec");
+    for span in &spans {
+        let id: String = span.trace_id.iter().map(|b| format!("{b:02x}")).collect();
+        assert_eq!(id, trace_id, "{span:?}");
+        assert!(span.end_time_unix_nano >= span.start_time_unix_nano);
+        let is_parent = |parent: &Span| parent.span_id == span.parent_span_id;
+        assert!(span == root || spans.iter().any(is_parent), "{span:?}");
+    }
+    let audit = client.run(&["audit", "--output", "json"]).expect_code(0);
+    assert!(audit.stdout.contains(trace_id), "{audit}");
+    receiver.kill().expect("the receiver is running");
+    receiver.wait().expect("a child can be waited for");
+}
+
+#[test]
+fn shipped_alert_rules_pass_their_unit_tests() {
+    let mut command = Command::new("promtool");
+    command.args(["test", "rules", "hafleet.rules.test.yml"]);
+    command.current_dir(repository_root().join("deploy/prometheus"));
+    let output = command.output().expect("promtool is installed");
+    let stderr = String::from_utf8_lossy(&output.stderr);
+    assert!(output.status.success(), "{stderr}");
+}
+
+#[test]
+#[ignore = "needs root"]
+fn statsd_counters_stay_correct_across_reloads() {
+    let fleet = start_monitored_fleet();
+    let compared = statsd::count_across_reloads(&fleet, 4, 100);
+    assert_eq!(compared.reported, compared.received);
+    assert!(compared.received > 100, "{compared:?}");
+    let receiver = Statsd::start(fleet.node(1).namespace(), fleet.scratch());
+    for gauge in ["current_connections", "backend.app.active_servers"] {
+        wait_for("the receiver has the gauges", FLEET_TIMEOUT, || {
+            let name = format!("hafleet.n1.{gauge}");
+            receiver.gauge(&name).ok_or(name)
+        });
+    }
+}

@@ -1,0 +1,133 @@
+//! `hafleet node leave` in a fleet with DNS records: clients stop being sent to the node before it leaves.
+
+use std::time::{Duration, Instant};
+
+use hafleet_tests::aws::ForwardingMode;
+use hafleet_tests::fleet::FLEET_TIMEOUT;
+use hafleet_tests::host::hafleet_binary;
+use hafleet_tests::dns_fleet::DnsFleet;
+use hafleet_tests::{Fleet, wait_for, wait_until};
+
+/// The TTL of the records that [`DnsFleet::start`] publishes.
+const TTL: Duration = Duration::from_secs(5);
+
+#[test]
+#[ignore = "needs root"]
+fn node_leaves_one_ttl_after_its_dns_removal() {
+    let published = DnsFleet::start("");
+    let fleet = &published.fleet;
+    let (leader, leaving_node) = (fleet.leader(), fleet.follower());
+    let id = fleet.node(leaving_node).id();
+    let client = fleet.client_for(leader);
+
+    // While the leader's Route53 writes are held, the node stays in the fleet, drained, and the command reports this.
+    published.set_mode(leader, ForwardingMode::HoldBatches);
+    let timed_out = client.run(&["node", "leave", id, "--wait", "3s"]);
+    let timed_out = timed_out.expect_code(4);
+    timed_out.expect_stderr(&["drained", "--now", "hafleet node undrain"]);
+    assert!(fleet.node(leaving_node).is_agent_running());
+    let status = fleet.status_of(leader).expect("the node responds");
+    assert!(status.nodes.iter().any(|node| node.id == id), "{status:#?}");
+    published.set_mode(leader, ForwardingMode::Forward);
+
+    let left = client.run(&["node", "leave", id, "-m", "scaled in"]);
+    let left_at = Instant::now();
+    left.expect_code(0);
+    published.wait_published(&published.others(leaving_node));
+    wait_until("the agent exits", FLEET_TIMEOUT, || {
+        !fleet.node(leaving_node).is_agent_running()
+    });
+    let batches = published.recorder().batches();
+    let address = fleet.node(leaving_node).address().to_string();
+    let sets: Vec<_> = batches
+        .iter()
+        .filter(|batch| batch.is_applied)
+        .flat_map(|batch| batch.changes.iter().map(|change| (batch.responded_at, change)))
+        .filter(|(_, change)| change.record_type == "A" && change.action != "DELETE")
+        .collect();
+    let last_with_node = sets
+        .iter()
+        .rposition(|(_, set)| set.values.contains(&address));
+    let first_without_node = sets.get(last_with_node.map_or(0, |last| last + 1));
+    let (removed_at, _) = first_without_node.expect("the last record set excludes the node");
+    let waited = left_at.saturating_duration_since(*removed_at);
+    assert!(
+        waited >= TTL,
+        "the node left {waited:?} after its record was removed: {sets:#?}"
+    );
+    let status = fleet.status_of(leader).expect("the node responds");
+    assert!(status.nodes.iter().all(|node| node.id != id), "{status:#?}");
+    fleet.assert_serves(leaving_node, "first");
+    published.recorder().assert_fenced();
+}
+
+#[test]
+#[ignore = "needs root"]
+fn leave_with_stop_haproxy_waits_for_open_connections() {
+    let published = DnsFleet::start("");
+    let fleet = &published.fleet;
+    let leaving_node = fleet.follower();
+    let id = fleet.node(leaving_node).id();
+    let client = fleet.client();
+    let connection = fleet
+        .outside()
+        .run(|| std::net::TcpStream::connect(fleet.node(leaving_node).traffic_address()));
+    let connection = connection.expect("HAProxy is running");
+
+    let timed_out = client.run(&["node", "leave", id, "--stop-haproxy", "--wait", "8s"]);
+    let timed_out = timed_out.expect_code(4);
+    timed_out.expect_stderr(&["1 connection is left", "it is in the fleet and drained"]);
+    assert!(fleet.node(leaving_node).is_agent_running());
+    assert_eq!(fleet.node(leaving_node).haproxy_processes().len(), 1);
+    drop(connection);
+
+    let left = client.run(&["node", "leave", id, "--stop-haproxy"]);
+    left.expect_code(0);
+    wait_for("HAProxy and the agent exit", FLEET_TIMEOUT, || {
+        let haproxies = fleet.node(leaving_node).haproxy_processes();
+        match haproxies.is_empty() && !fleet.node(leaving_node).is_agent_running() {
+            true => Ok(()),
+            false => Err(format!("{haproxies:?}")),
+        }
+    });
+    published.wait_published(&published.others(leaving_node));
+    for number in published.others(leaving_node) {
+        fleet.assert_serves(number, "first");
+    }
+}
+
+/// `make upgrade-test` supplies the previous version.
+#[test]
+#[ignore = "needs root"]
+fn node_leaves_a_mixed_version_fleet() {
+    let fleet = Fleet::builder().previous_version().start();
+    let upgrade = |number: usize| {
+        let node = fleet.node(number);
+        let mut settings = node.settings().clone();
+        settings.binary = hafleet_binary();
+        node.terminate_agent();
+        node.start_agent_with(&settings);
+    };
+    let leave = |number: usize, leader: usize| {
+        let id = fleet.node(number).id();
+        let left = fleet.client_for(leader).run(&["node", "leave", id, "--now"]);
+        left.expect_code(0);
+        wait_until("the agent exits", FLEET_TIMEOUT, || {
+            !fleet.node(number).is_agent_running()
+        });
+        let status = fleet.status_of(leader).expect("the node responds");
+        let mut removed = status.removed.iter();
+        assert!(removed.any(|node| node.node_id == id), "{status:#?}");
+    };
+    let leader = fleet.leader();
+    let others = fleet.all_except(&[leader]);
+    upgrade(others[0]);
+    fleet.wait_formed();
+    assert_eq!(fleet.leader(), leader);
+    leave(others[0], leader);
+
+    // The last node on the previous version may be the leader until it leaves.
+    upgrade(leader);
+    fleet.leader_among(&[leader, others[1]]);
+    leave(others[1], leader);
+}

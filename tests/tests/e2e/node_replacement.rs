@@ -1,0 +1,97 @@
+//! Replaces every machine in turn, as an Auto Scaling instance refresh does.
+//!
+//! Each node's seeds are the nodes that existed when it was launched, all of which are eventually removed. No write may
+//! be rejected.
+
+use hafleet_api::v1::node_status::Liveness;
+use hafleet_tests::agent::PORT;
+use hafleet_tests::fleet::FLEET_TIMEOUT;
+use hafleet_tests::{Fleet, is_long_run, wait_for, wait_until};
+
+/// The number of nodes that run at a time.
+const FLEET_SIZE: usize = 3;
+/// The number of generations of machines, including the initial one.
+const GENERATIONS: usize = 2;
+
+/// Waits until each of `members` sees exactly those nodes as live and counts them towards the quorum.
+#[track_caller]
+fn wait_settled(fleet: &Fleet, members: &[usize]) {
+    for number in members {
+        wait_for("the membership has settled", FLEET_TIMEOUT, || {
+            let status = fleet.status_of(*number)?;
+            let is_settled = status.nodes.len() == members.len()
+                && status.unmet_seeds.is_empty()
+                && status
+                    .nodes
+                    .iter()
+                    .all(|node| node.liveness() == Liveness::Live && !node.removed && !node.new);
+            is_settled.then_some(()).ok_or(format!("{status:#?}"))
+        });
+    }
+}
+
+#[test]
+#[ignore = "needs root"]
+fn writes_succeed_while_all_machines_are_replaced() {
+    let seeds_of = |id: &str| -> Vec<_> {
+        let number = id.trim_start_matches('n').parse().unwrap_or(1);
+        let first = usize::max(number, FLEET_SIZE + 1) - FLEET_SIZE;
+        let seeds = first..first + FLEET_SIZE;
+        seeds
+            .map(|number| format!("10.77.0.{}:{PORT}", 10 + number))
+            .collect()
+    };
+    let nodes = u8::try_from(FLEET_SIZE * GENERATIONS).unwrap_or(u8::MAX);
+    let fleet = Fleet::builder()
+        .nodes(nodes)
+        .settings(move |settings| settings.seeds = seeds_of(&settings.id))
+        .prepare();
+    let mut members: Vec<_> = (1..=FLEET_SIZE).collect();
+    for number in &members {
+        fleet.node(*number).start_agent();
+    }
+    wait_settled(&fleet, &members);
+    let mut writes = 0;
+    let mut write = |via: usize| {
+        writes += 1;
+        fleet.apply(via, &fleet.spec(&format!("write-{writes}")));
+    };
+    write(1);
+    for next in FLEET_SIZE + 1..=FLEET_SIZE * GENERATIONS {
+        let old = members.remove(0);
+        fleet.node(next).start_agent();
+        members.push(next);
+        wait_for("the new node knows the leader", FLEET_TIMEOUT, || {
+            let status = fleet.status_of(next)?;
+            let leadership = status.leadership.as_ref();
+            let has_leader = leadership.is_some_and(|leadership| !leadership.leader.is_empty());
+            has_leader.then_some(()).ok_or(format!("{status:#?}"))
+        });
+        write(next);
+        let id = fleet.node(old).id();
+        let left = fleet.client_for(next).run(&["node", "leave", id, "--now"]);
+        left.expect_code(0);
+        wait_until("the old agent exits", FLEET_TIMEOUT, || !fleet.node(old).is_agent_running());
+        write(next);
+        // Restart all nodes in turn, as an upgrade does. This includes the leader, so that newer nodes also become the
+        // leader.
+        if is_long_run() || next == FLEET_SIZE * GENERATIONS {
+            for number in members.clone() {
+                fleet.restart_agent(number);
+                fleet.leader_among(&members);
+            }
+        }
+        wait_settled(&fleet, &members);
+        write(members[0]);
+    }
+    // Whichever node is down, the other two elect a leader and accept writes.
+    for number in members.clone() {
+        let others: Vec<_> = members.iter().copied().filter(|member| *member != number).collect();
+        fleet.kill_agent(number);
+        fleet.leader_among(&others);
+        write(others[0]);
+        fleet.node(number).start_agent();
+        wait_settled(&fleet, &members);
+    }
+    fleet.wait_served_by(&members, &format!("write-{writes}"));
+}

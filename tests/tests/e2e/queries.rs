@@ -1,0 +1,369 @@
+//! `hafleet check`, `query` and `wait` across all nodes: one strict result, with the exit status and first line that
+//! monitoring systems expect.
+
+use hafleet_tests::backend::BackendServer;
+use hafleet_tests::fleet::FLEET_TIMEOUT;
+use hafleet_tests::{CommandOutput, Fleet, wait_for};
+use serde_json::Value;
+
+/// Returns a spec with two backends. `app` has health checks, and its last server is a backup. `solo` has one server
+/// and no checks.
+fn spec(servers: &[BackendServer]) -> String {
+    let mut text = String::from(
+        "version: 1\nfrontends:\n  - name: web\n    binds:\n      - { address: node, port: 8080 }\n    default_backend: app\n\
+         backends:\n  - name: app\n    health_check: { type: http, path: /, interval: 200ms }\n    servers:\n",
+    );
+    let line = |server: &BackendServer, extra_fields: &str| {
+        let (address, port) = (server.address().ip(), server.address().port());
+        format!("      - {{ name: s{port}, address: {address}, port: {port}{extra_fields} }}\n")
+    };
+    for (number, server) in servers.iter().enumerate() {
+        let is_last = number + 1 == servers.len();
+        text.push_str(&line(server, if is_last { ", backup: true" } else { "" }));
+    }
+    text.push_str("  - name: solo\n    servers:\n");
+    text.push_str(&line(&servers[0], ""));
+    text
+}
+
+/// Starts a three-node fleet that serves [`spec`] with five active servers, all up.
+fn serving() -> (Fleet, Vec<BackendServer>) {
+    let fleet = Fleet::builder().start();
+    let servers = fleet.start_servers(8101..8107);
+    fleet.apply_and_wait(1, &spec(&servers));
+    wait_check(&fleet, &["up", "app"], 0);
+    (fleet, servers)
+}
+
+fn check(fleet: &Fleet, args: &[&str]) -> CommandOutput {
+    fleet.client_for(2).run(&[&["check"], args].concat())
+}
+
+/// Checks whether the servers of `backend` can restart one at a time while `min_up` of them stay up.
+fn check_rolling_restart(fleet: &Fleet, backend: &str, min_up: &str) -> CommandOutput {
+    let args = [
+        "rolling-restart",
+        backend,
+        "--at-a-time",
+        "1",
+        "--min-up",
+        min_up,
+    ];
+    check(fleet, &args)
+}
+
+/// Repeats the check until it exits with `code`.
+#[track_caller]
+fn wait_check(fleet: &Fleet, args: &[&str], code: i32) -> CommandOutput {
+    wait_for("the check exits with the expected status", FLEET_TIMEOUT, || {
+        let finished = check(fleet, args);
+        if finished.code == Some(code) {
+            Ok(finished)
+        } else {
+            Err(finished)
+        }
+    })
+}
+
+fn query(fleet: &Fleet, expression: &str) -> CommandOutput {
+    fleet.client_for(3).run(&["query", expression])
+}
+
+fn first_line(finished: &CommandOutput) -> &str {
+    finished.stdout.lines().next().unwrap_or_default()
+}
+
+#[test]
+#[ignore = "needs root"]
+fn checks_and_queries_aggregate_all_nodes() {
+    let (fleet, mut servers) = serving();
+    let result = check(&fleet, &["rolling-restart", "app", "--at-a-time", "1"]).expect_code(0);
+    assert_eq!(
+        first_line(&result),
+        "ROLLING-RESTART OK - 3 load balancers can do restarts of app, 1 at a time with 80% up | least_up=5;;;0;5"
+    );
+    check(&fleet, &["rolling-restart", "app"]).expect_code(2);
+    let result = check_rolling_restart(&fleet, "solo", "0%");
+    assert_eq!(result.code, Some(2), "{result}");
+    let result = check(&fleet, &["up", "solo"]).expect_code(3);
+    assert!(result.stdout.contains("nobody checks 1 server"), "{result}");
+    let result = check(&fleet, &["up", "nobody"]).expect_code(3);
+    assert!(
+        result
+            .stdout
+            .contains("there is no backend \"nobody\"; there are app, solo"),
+        "{result}"
+    );
+
+    let result = check(&fleet, &["restart-impact", "s8101"]).expect_code(2);
+    assert!(
+        result.stdout.contains("restarting s8101 takes down solo"),
+        "{result}"
+    );
+    assert!(
+        result.stdout.contains("app: 5 of 5 up before, 4 of 4 after"),
+        "{result}"
+    );
+    check(&fleet, &["restart-impact", "app/s8101", "s8102"]).expect_code(0);
+
+    check(&fleet, &["converged"]).expect_code(0);
+    let result = check(&fleet, &["connections", "--warn", "500", "--crit", "800"]).expect_code(0);
+    assert!(first_line(&result).contains(";500;800;0"), "{result}");
+    let result = check(&fleet, &["certificates"]).expect_code(0);
+    assert!(
+        result.stdout.contains("none of 3 certificates ends soon"),
+        "{result}"
+    );
+    let result = check(&fleet, &["certificates", "--days", "10000"]).expect_code(1);
+    assert!(
+        result.stdout.contains("certificate of node n1 ends in"),
+        "{result}"
+    );
+
+    let result = check(&fleet, &["up", "app", "--output", "json"]).expect_code(0);
+    let json: Value = result.json();
+    assert_eq!(
+        (&json["standing"], &json["exit_status"]),
+        (&"ok".into(), &0.into()),
+        "{json}"
+    );
+    assert_eq!(
+        json["verdicts"].as_array().map(Vec::len),
+        Some(3),
+        "{json}"
+    );
+
+    for (expression, value) in [
+        ("size(lbs)", "3"),
+        ("lbs.map(lb, lb.id)", "n1\nn2\nn3"),
+        (
+            "lbs.all(lb, lb.servers.filter(s, s.backend == 'app' && !s.backup).all(s, s.state == 'up'))",
+            "true",
+        ),
+        (
+            "lbs.all(lb, lb.info.Version.startsWith('2.') || lb.info.Version.startsWith('3.'))",
+            "true",
+        ),
+        ("rolling_restartable('app', 1, 0.8)", "true"),
+        (
+            "lbs.all(lb, lb.applied_revision == newest_revision)",
+            "true",
+        ),
+    ] {
+        let result = query(&fleet, expression).expect_code(0);
+        assert_eq!(result.stdout.trim_end(), value, "{expression}");
+    }
+    let result = fleet
+        .client()
+        .run(&["query", "--exit-code", "up('app') && size(lbs) == 2"]);
+    assert_eq!(
+        (result.code, result.stdout.trim_end()),
+        (Some(2), "false"),
+        "{result}"
+    );
+    query(&fleet, "lbs.all(lb, lb.nothing)").expect_failure(3, &["column 16", "has no nothing"]);
+
+    // Both checks and queries report a stopped server.
+    drop(servers.remove(1));
+    let result = wait_check(&fleet, &["up", "app"], 1);
+    wait_for("all nodes report the server as down", FLEET_TIMEOUT, || {
+        let finished = query(
+            &fleet,
+            "lbs.all(lb, lb.servers.exists(s, s.name == 's8102' && s.status == 'DOWN'))",
+        );
+        if finished.stdout.trim_end() == "true" {
+            Ok(())
+        } else {
+            Err(finished)
+        }
+    });
+    assert!(
+        first_line(&result).starts_with("UP WARNING - app is up, but lacks servers on"),
+        "{result}"
+    );
+    check(&fleet, &["rolling-restart", "app", "--at-a-time", "1"]).expect_code(2);
+}
+
+#[test]
+#[ignore = "needs root"]
+fn overridden_servers_are_distinguished_from_down_servers() {
+    let (fleet, _servers) = serving();
+    let server_command = |args: &[&str]| {
+        fleet
+            .client()
+            .run(&[&["server"], args, &["--wait"]].concat())
+            .expect_code(0)
+    };
+    server_command(&["drain", "app/s8101"]);
+    server_command(&["maint", "app/s8102"]);
+    let result = check(&fleet, &["up", "app"]).expect_code(0);
+    assert!(
+        result.stdout.contains("3 of 5 up; s8101 DRAIN, s8102 MAINT"),
+        "{result}"
+    );
+    check_rolling_restart(&fleet, "app", "60%").expect_code(2);
+    check_rolling_restart(&fleet, "app", "40%").expect_code(0);
+    let states = query(
+        &fleet,
+        "lbs[0].servers.filter(s, s.backend == 'app').map(s, s.state)",
+    )
+    .expect_code(0);
+    assert_eq!(
+        states.stdout.lines().collect::<Vec<_>>(),
+        ["draining", "maintenance", "up", "up", "up", "up"]
+    );
+    // With all active servers out of service, only the backup is left.
+    for server in ["app/s8103", "app/s8104", "app/s8105"] {
+        server_command(&["maint", server]);
+    }
+    let result = check(&fleet, &["up", "app"]).expect_code(1);
+    assert!(
+        result.stdout.contains("none of 5 up, and 1 backup serving"),
+        "{result}"
+    );
+    check_rolling_restart(&fleet, "app", "0%").expect_code(2);
+}
+
+#[test]
+#[ignore = "needs root"]
+fn unresponsive_node_makes_the_result_unknown() {
+    let fleet = Fleet::builder().start();
+    // Without a spec no node runs HAProxy, so there are no statistics.
+    let result = check(&fleet, &["connections"]).expect_code(3);
+    assert!(
+        result
+            .stdout
+            .contains("n1: no answer: no HAProxy runs there"),
+        "{result}"
+    );
+    check(&fleet, &["converged"]).expect_code(3);
+
+    let servers = fleet.start_servers(8101..8107);
+    let revision = fleet.apply(1, &spec(&servers));
+    let waited = fleet.client_for(2).run(&[
+        "wait",
+        "converged() && up('app')",
+        "--interval",
+        "200ms",
+        "--timeout",
+        "60s",
+    ]);
+    let waited = waited.expect_code(0);
+    assert!(
+        waited.stderr.contains("true 3 of 3 times in a row"),
+        "{waited}"
+    );
+    fleet.wait_converged(&revision);
+
+    // A hung agent times out.
+    fleet.suspend_agent(3);
+    let check_args = ["up", "app", "--node-timeout", "500ms"];
+    let result = check(&fleet, &check_args).expect_code(3);
+    assert!(
+        first_line(&result).contains("1 of 3 load balancers did not answer: n3"),
+        "{result}"
+    );
+    check(&fleet, &[&check_args[..], &["--allow-missing", "1"]].concat()).expect_code(0);
+    fleet.resume_agent(3);
+    wait_check(&fleet, &["up", "app"], 0);
+
+    // A dead agent also makes the result unknown, but a check that fails on the other nodes still fails.
+    fleet.kill_agent(3);
+    wait_check(&fleet, &["converged"], 3);
+    check(&fleet, &["up", "app"]).expect_code(3);
+    check(&fleet, &["rolling-restart", "app", "--at-a-time", "5"]).expect_code(2);
+    let client = fleet.client_for(1);
+    let result = client.run(&["query", "size(lbs) == 2"]).expect_code(3);
+    assert!(
+        result
+            .stderr
+            .contains("unknown: 1 of 3 load balancers did not answer: n3"),
+        "{result}"
+    );
+    let result = client
+        .run(&["query", "size(lbs)", "--allow-missing", "1"])
+        .expect_code(0);
+    assert_eq!(result.stdout.trim_end(), "2");
+    client
+        .run(&["wait", "true", "--timeout", "300ms", "--interval", "100ms"])
+        .expect_code(3);
+    let wait_options = [
+        "--timeout",
+        "4s",
+        "--interval",
+        "100ms",
+        "--allow-missing",
+        "1",
+    ];
+    client
+        .run(&[&["wait", "!up('app')"], &wait_options[..]].concat())
+        .expect_code(1);
+}
+
+#[test]
+#[ignore = "needs root"]
+fn queries_require_the_viewer_role() {
+    let (fleet, _servers) = serving();
+    fleet.ca().issue_user("vera", "viewer");
+    let viewer = fleet.client_as("vera", &[1]);
+    viewer.run(&["check", "up", "app"]).expect_code(0);
+    viewer.run(&["query", "connections() >= 0"]).expect_code(0);
+    let mut anonymous = fleet.client_for(1);
+    anonymous.identity = None;
+    let result = anonymous.run(&["check", "up", "app"]).expect_code(3);
+    assert!(
+        first_line(&result).starts_with("UP UNKNOWN - no identity"),
+        "{result}"
+    );
+    // A usage error exits with UNKNOWN, so that monitoring systems do not mistake it for an outage.
+    fleet.client().run(&["check", "uphill"]).expect_code(3);
+}
+
+#[test]
+#[ignore = "needs root"]
+fn security_check_reports_problems_with_remedies() {
+    let (fleet, _servers) = serving();
+    let ids = |finished: &CommandOutput| {
+        let json: Value = finished.json();
+        let problems = json["problems"].as_array().cloned().unwrap_or_default();
+        let id_and_nodes = |problem: &Value| (problem["id"].clone(), problem["nodes"].clone());
+        problems.iter().map(id_and_nodes).collect::<Vec<_>>()
+    };
+    let check_security = || check(&fleet, &["security", "--output", "json"]);
+    let key_problem_id = "authority-key-here";
+    let before = ids(&check_security());
+    assert!(before.iter().all(|(id, _)| id != key_problem_id), "{before:?}");
+    // The check looks only at the file name of the root CA's key.
+    let ca_key = fleet.node(3).settings().identity_dir.join("ca-key.pem");
+    std::fs::write(&ca_key, "made for this test").unwrap();
+    let after = ids(&check_security());
+    let key_problem = after.iter().find(|(id, _)| id == key_problem_id);
+    let nodes = key_problem.map(|(_, nodes)| nodes.clone());
+    assert_eq!(
+        nodes,
+        Some(serde_json::json!([fleet.node(3).id()])),
+        "{after:?}"
+    );
+    let text_output = check(&fleet, &["security"]);
+    assert!(
+        first_line(&text_output).starts_with("SECURITY WARNING - "),
+        "{text_output}"
+    );
+    assert!(text_output.stdout.contains("agents need ca.pem alone"), "{text_output}");
+
+    let spec = "version: 1\nbackends: [{name: app, servers: [{name: agent, address: 127.0.0.1, port: 7440}]}]\n";
+    let file = fleet.scratch().file("agent.yaml", spec);
+    let planned = fleet.client().run(&["plan", file.to_str().unwrap()]);
+    planned.expect_stderr(&[
+        "127.0.0.1:7440 leads to a port of the agent of n1",
+        "(warning)",
+    ]);
+    fleet.apply(1, spec);
+    wait_for("the exposed agent port is reported", FLEET_TIMEOUT, || {
+        let result = check_security();
+        let is_reported = ids(&result)
+            .iter()
+            .any(|(id, _)| id == "clients-reach-agent");
+        is_reported.then_some(()).ok_or(result.to_string())
+    });
+}

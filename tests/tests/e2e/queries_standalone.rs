@@ -1,0 +1,289 @@
+//! `hafleet check` and `query` against HAProxy without an agent, through its stats page, its stats sockets and saved
+//! CSV files.
+
+use std::process::{Child, Command, Stdio};
+use std::time::Duration;
+
+use hafleet_tests::certificate::TestCertificate;
+use hafleet_tests::client::CliClient;
+use hafleet_tests::scratch::ScratchDir;
+use hafleet_tests::{CommandOutput, Namespace, wait_for};
+
+const STATS_URL: &str = "http://127.0.0.1:8404/stats";
+
+/// An unmanaged HAProxy in its own network namespace. Dropping it kills the process.
+struct StandaloneHaproxy {
+    namespace: Namespace,
+    scratch: ScratchDir,
+    process: Child,
+}
+
+impl Drop for StandaloneHaproxy {
+    fn drop(&mut self) {
+        let _ = self.process.kill();
+        let _ = self.process.wait();
+    }
+}
+
+impl StandaloneHaproxy {
+    fn start() -> Self {
+        let (namespace, scratch) = (Namespace::new("plain"), ScratchDir::new());
+        let socket = scratch.path().join("stats.sock");
+        let certificate = TestCertificate::generate(scratch.directory("tls"), "localhost", "ec:prime256v1");
+        let certificate = scratch.file("localhost.pem", &certificate.pem());
+        let config = format!(
+            "global\n  stats socket {} level user\n  stats socket ipv4@127.0.0.1:9999 level user\n\
+             defaults\n  mode http\n  timeout client 5s\n  timeout server 5s\n  timeout connect 5s\n\
+             frontend web\n  bind 127.0.0.1:8080\n  http-request return status 200\n\
+             frontend stats\n  bind 127.0.0.1:8404\n  bind 127.0.0.1:8443 ssl crt {}\n  stats enable\n  stats uri /stats\n  stats auth ada:pa55word\n\
+             backend app\n  option httpchk\n  default-server check inter 100ms rise 1 fall 1\n\
+             \x20 server s1 127.0.0.1:8080\n  server s2 127.0.0.1:8080\n  server s3 127.0.0.1:8080\n  server s4 127.0.0.1:1\n\
+             backend empty\n",
+            socket.display(),
+            certificate.display()
+        );
+        let file = scratch.file("haproxy.cfg", &config);
+        let mut command = Command::new("haproxy");
+        command
+            .arg("-db")
+            .arg("-f")
+            .arg(file)
+            .stdout(Stdio::null())
+            .stderr(Stdio::null());
+        let process = namespace.spawn(&mut command);
+        let haproxy = Self {
+            namespace,
+            scratch,
+            process,
+        };
+        let socket = format!("unix:{}", socket.display());
+        wait_for(
+            "the health checks have completed",
+            Duration::from_secs(30),
+            || {
+                let expression =
+                    "lbs[0].servers.all(s, s.status == (s.name == 's4' ? 'DOWN' : 'UP'))";
+                let finished = haproxy.run(&["query", expression, "--stats", &socket]);
+                if finished.stdout.trim_end() == "true" {
+                    Ok(())
+                } else {
+                    Err(finished)
+                }
+            },
+        );
+        haproxy
+    }
+
+    fn socket(&self) -> String {
+        format!("unix:{}", self.scratch.path().join("stats.sock").display())
+    }
+
+    fn run(&self, args: &[&str]) -> CommandOutput {
+        self.run_with(args, |_| {})
+    }
+
+    fn run_with(&self, args: &[&str], adjust: impl FnOnce(&mut Command)) -> CommandOutput {
+        let client = CliClient {
+            namespace: Some(&self.namespace),
+            endpoints: Vec::new(),
+            identity: None,
+            scratch: &self.scratch,
+        };
+        client.run_with(args, |command| {
+            for name in [
+                "HAFLEET_STATS",
+                "HAFLEET_STATS_USER",
+                "HAFLEET_STATS_PASSWORD",
+            ] {
+                command.env_remove(name);
+            }
+            command.env("NETRC", "/nonexistent");
+            adjust(command);
+        })
+    }
+
+    fn write_file(&self, contents: &str) -> String {
+        self.scratch.file("file", contents).display().to_string()
+    }
+}
+
+#[test]
+#[ignore = "needs root"]
+fn stats_page_sockets_and_files_give_the_same_results() {
+    let haproxy = StandaloneHaproxy::start();
+    let socket = haproxy.socket();
+    let saved = haproxy.namespace.output(Command::new("curl").args([
+        "-s",
+        "-u",
+        "ada:pa55word",
+        &format!("{STATS_URL};csv"),
+    ]));
+    let file = haproxy.write_file(&saved);
+    let with_login = STATS_URL.replace("//", "//ada:pa55word@");
+    for stats in [socket.as_str(), "tcp://127.0.0.1:9999", &with_login, &file] {
+        let check = |args: &[&str]| {
+            haproxy.run(&[&["check"], args, &["--stats", stats, "--max-age", "1h"]].concat())
+        };
+        let result = check(&[
+            "rolling-restart",
+            "app",
+            "--at-a-time",
+            "1",
+            "--min-up",
+            "50%",
+        ])
+        .expect_code(0);
+        assert!(
+            result
+                .stdout
+                .contains("3 of 4 up, 2 during a restart, 2 needed; s4 DOWN"),
+            "{result}"
+        );
+        assert!(!result.stdout.contains("pa55word"), "{result}");
+        check(&["rolling-restart", "app"]).expect_code(2);
+        check(&["rolling-restart", "empty"]).expect_code(2);
+        check(&["up", "app"]).expect_code(1);
+        check(&["up", "missing"]).expect_code(3);
+        check(&["restart-impact", "s1", "s2"]).expect_code(0);
+        check(&["restart-impact", "s1", "s2", "s3"]).expect_code(2);
+        let result = check(&["connections", "--crit", "100"]).expect_code(0);
+        assert!(
+            result.stdout.contains("|") && result.stdout.contains(";;100;0"),
+            "{result}"
+        );
+        check(&["converged"]).expect_code(3);
+        check(&["certificates"]).expect_code(3);
+    }
+    let both = [
+        "query",
+        "lbs.map(lb, lb.id)",
+        "--stats",
+        &format!("one={socket}"),
+        "--stats",
+        "two=tcp:127.0.0.1:9999",
+    ];
+    assert_eq!(haproxy.run(&both).expect_code(0).stdout, "one\ntwo\n");
+    let result = haproxy
+        .run(&["query", "lbs[0].info.Pid > 0", "--stats", &socket])
+        .expect_code(0);
+    assert_eq!(result.stdout, "true\n");
+    // Only sockets provide process information.
+    haproxy
+        .run(&["query", "lbs[0].info.Pid > 0", "--stats", &with_login])
+        .expect_code(3);
+}
+
+#[test]
+#[ignore = "needs root"]
+fn reads_credentials_from_the_environment_or_netrc() {
+    let haproxy = StandaloneHaproxy::start();
+    let args = ["check", "up", "app", "--stats", STATS_URL];
+    let result = haproxy.run(&args).expect_code(3);
+    assert!(
+        result.stdout.contains("it asks for a user and a password"),
+        "{result}"
+    );
+    let result = haproxy.run_with(&args, |command| {
+        command
+            .env("HAFLEET_STATS_USER", "ada")
+            .env("HAFLEET_STATS_PASSWORD", "pa55word");
+    });
+    result.expect_code(1);
+    let netrc = haproxy.write_file("machine 127.0.0.1 login ada password pa55word\n");
+    let result = haproxy.run_with(&args, |command| {
+        command.env("NETRC", netrc);
+    });
+    result.expect_code(1);
+    let result = haproxy.run_with(&["check", "up", "app"], |command| {
+        command.env("HAFLEET_STATS", STATS_URL.replace("//", "//ada:pa55word@"));
+    });
+    result.expect_code(1);
+}
+
+#[test]
+#[ignore = "needs root"]
+fn unreadable_or_stale_statistics_are_unknown() {
+    let haproxy = StandaloneHaproxy::start();
+    let socket = haproxy.socket();
+    let check = |stats: &[&str], extra_args: &[&str]| {
+        let stats = stats.iter().flat_map(|stats| ["--stats", stats]);
+        let args: Vec<_> = [
+            "check",
+            "rolling-restart",
+            "app",
+            "--at-a-time",
+            "1",
+            "--min-up",
+            "50%",
+        ]
+        .into_iter()
+        .chain(stats)
+        .chain(extra_args.iter().copied())
+        .collect();
+        haproxy.run(&args)
+    };
+    let closed_port = "tcp:127.0.0.1:2";
+    let result = check(&[&socket, closed_port], &[]).expect_code(3);
+    assert!(
+        result
+            .stdout
+            .contains("1 of 2 load balancers did not answer: 127.0.0.1:2"),
+        "{result}"
+    );
+    check(&[&socket, closed_port], &["--allow-missing", "1"]).expect_code(0);
+    check(&[closed_port], &["--allow-missing", "1"]).expect_code(3);
+
+    let page = haproxy.write_file("<html>not statistics</html>");
+    let result = check(&[&page], &[]).expect_code(3);
+    assert!(result.stdout.contains("it does not begin with"), "{result}");
+    let truncated = haproxy.write_file("# pxname,svname,status,weight,bck,type,\napp,s1,U");
+    let result = check(&[&truncated], &[]).expect_code(3);
+    assert!(result.stdout.contains("it was cut off"), "{result}");
+
+    let rows: String = (1..=4)
+        .map(|number| format!("app,s{number},UP,1,0,2,\n"))
+        .collect();
+    let stale = haproxy.write_file(&format!(
+        "# pxname,svname,status,weight,bck,type,\n{rows}app,BACKEND,UP,1,0,1,\n"
+    ));
+    check(&[&stale], &["--max-age", "1h"]).expect_code(0);
+    let modified_at = std::time::SystemTime::now() - Duration::from_secs(120);
+    let file = std::fs::File::options()
+        .write(true)
+        .open(&stale)
+        .expect("the file");
+    file.set_modified(modified_at).expect("the modification time is set");
+    let result = check(&[&stale], &[]).expect_code(3);
+    assert!(
+        result.stdout.contains("its data is 12") && result.stdout.contains("--max-age is 10 s"),
+        "{result}"
+    );
+    let without_scheme = check(&["lb4:8404/stats"], &[]).expect_code(3);
+    assert!(without_scheme.stdout.contains("http://lb4:8404/…"), "{without_scheme}");
+    let invalid_query = haproxy
+        .run(&["query", "lbs.all(lb, lb.server)", "--stats", closed_port])
+        .expect_code(3);
+    invalid_query.expect_stderr(&["column 16", "did you mean servers?"]);
+}
+
+#[test]
+#[ignore = "needs root"]
+fn https_stats_page_requires_a_trusted_ca() {
+    let haproxy = StandaloneHaproxy::start();
+    let url = "https://ada:pa55word@localhost:8443/stats";
+    let ca_file = haproxy.scratch.path().join("tls").join("chain.pem");
+    let ca_file = ca_file.display().to_string();
+    let check = |url: &str, extra_args: &[&str]| {
+        haproxy.run(&[&["check", "up", "app", "--stats", url], extra_args].concat())
+    };
+    let result = check(url, &["--stats-ca", &ca_file]).expect_code(1);
+    assert!(result.stdout.contains("s4 DOWN"), "{result}");
+    // Without the CA, or with another host name, verification fails and no password is sent.
+    let result = check(url, &[]).expect_code(3);
+    assert!(result.stdout.contains("no TLS with it"), "{result}");
+    let other_host = url.replace("localhost", "127.0.0.1");
+    let result = check(&other_host, &["--stats-ca", &ca_file]).expect_code(3);
+    assert!(result.stdout.contains("no TLS with it"), "{result}");
+    let result = check(url, &["--stats-ca", "/nonexistent/ca.pem"]).expect_code(3);
+    assert!(result.stdout.contains("/nonexistent/ca.pem"), "{result}");
+}

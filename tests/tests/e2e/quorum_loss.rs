@@ -1,0 +1,140 @@
+//! Operation without a quorum: writes in a minority partition, and a cold start from the stores alone.
+
+use hafleet_api::v1;
+use hafleet_tests::fleet::{FLEET_TIMEOUT, committed_revision};
+use hafleet_tests::{Fleet, wait_for};
+
+/// Applies `spec` through the nodes `numbers`, retrying until they accept it.
+fn apply_with_retry(fleet: &Fleet, numbers: &[usize], spec: &str) -> String {
+    wait_for("the write is accepted", FLEET_TIMEOUT, || {
+        let finished = fleet.client_as("ada", numbers).apply(spec, &[]);
+        if finished.code == Some(0) {
+            Ok(committed_revision(&finished))
+        } else {
+            Err(finished)
+        }
+    })
+}
+
+fn history(fleet: &Fleet, number: usize) -> v1::ListSpecHistoryResponse {
+    fleet
+        .client_for(number)
+        .run(&["spec", "history", "--output", "json"])
+        .expect_code(0)
+        .json()
+}
+
+#[test]
+#[ignore = "needs root"]
+fn minority_rejects_writes_unless_forced() {
+    let (fleet, first) = Fleet::start_serving();
+    let isolated = fleet.follower();
+    let others = fleet.all_except(&[isolated]);
+    fleet.partition(isolated);
+    let client = fleet.client_for(isolated);
+    let rejected = wait_for("the isolated node detects the loss of quorum", FLEET_TIMEOUT, || {
+        let finished = client.apply(&fleet.spec("refused"), &[]);
+        if finished.code == Some(3) {
+            Ok(finished)
+        } else {
+            Err(finished)
+        }
+    });
+    rejected.expect_stderr(&["majority", "--force-without-majority"]);
+    assert_eq!(
+        history(&fleet, isolated).revisions.len(),
+        1,
+        "the rejected write must not be stored"
+    );
+    fleet.assert_serves(isolated, "first");
+
+    let majority = apply_with_retry(&fleet, &others, &fleet.spec("majority"));
+    let forced = client
+        .apply(&fleet.spec("forced"), &["--force-without-majority"])
+        .expect_code(0);
+    let response: v1::WriteSpecResponse = forced.json();
+    assert!(!response.committed, "{forced}");
+    let forced = response
+        .revision
+        .map(|info| info.revision)
+        .unwrap_or_default();
+    fleet.wait_served_by(&[isolated], "forced");
+    fleet.wait_served_by(&others, "majority");
+    // Reapplying the same spec still fails, because no quorum has stored it.
+    client
+        .apply(&fleet.spec("forced"), &[])
+        .expect_failure(3, &["stored by 1 of 3"]);
+
+    fleet.heal(isolated);
+    fleet.wait_formed();
+    wait_for("all nodes serve one spec", FLEET_TIMEOUT, || {
+        let markers = fleet.node_numbers().into_iter().map(|number| {
+            fleet
+                .http_get(number)
+                .ok()
+                .and_then(|response| response.header("x-marker").map(str::to_owned))
+        });
+        let markers: Vec<_> = markers.collect();
+        let agreed = markers[0].is_some() && markers.windows(2).all(|pair| pair[0] == pair[1]);
+        if agreed {
+            Ok(())
+        } else {
+            Err(format!("{markers:?}"))
+        }
+    });
+    // Every node keeps the losing write, regardless of which node accepted it.
+    for number in fleet.node_numbers() {
+        wait_for("no write is lost", FLEET_TIMEOUT, || {
+            let history = history(&fleet, number);
+            let known = history
+                .revisions
+                .iter()
+                .chain(&history.conflicts)
+                .map(|info| &info.revision);
+            let known: Vec<_> = known.collect();
+            let complete = [&first, &majority, &forced]
+                .iter()
+                .all(|revision| known.contains(revision));
+            if complete {
+                Ok(())
+            } else {
+                Err(format!(
+                    "node {number}: {history:?}, not {majority} and {forced}"
+                ))
+            }
+        });
+    }
+    // Any node can restore the losing write.
+    let conflict = &history(&fleet, isolated).conflicts[0].revision;
+    let client = fleet.client_for(isolated);
+    client.run(&["spec", "rollback", conflict]).expect_code(0);
+}
+
+#[test]
+#[ignore = "needs root"]
+fn cold_start_serves_the_last_acknowledged_spec_without_peers() {
+    let (fleet, _) = Fleet::start_serving();
+    let second = fleet.apply_and_wait(1, &fleet.spec("second"));
+    for number in fleet.node_numbers() {
+        fleet.kill_agent(number);
+        fleet.node(number).haproxy().kill();
+        assert!(fleet.http_get(number).is_err());
+    }
+
+    fleet.partition_all();
+    fleet
+        .node_numbers()
+        .into_iter()
+        .for_each(|number| fleet.node(number).start_agent());
+    fleet.wait_served("second");
+    for number in fleet.node_numbers() {
+        let apply = fleet.wait_apply_status(number, |apply| !apply.running_revision.is_empty());
+        assert_eq!(apply.running_revision, second);
+    }
+
+    fleet.heal_all();
+    fleet.wait_formed();
+    let third = apply_with_retry(&fleet, &[1], &fleet.spec("third"));
+    fleet.wait_converged(&third);
+    fleet.wait_served("third");
+}

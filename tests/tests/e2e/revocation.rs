@@ -1,0 +1,187 @@
+//! Revoked users and nodes stay locked out, whichever copy of the root CA revoked them. New and returning nodes reject
+//! them too.
+
+use std::path::Path;
+use std::process::Command;
+
+use hafleet_model::Digest;
+use hafleet_tests::fleet::FLEET_TIMEOUT;
+use hafleet_tests::protobuf::{bytes_field, varint_field};
+use hafleet_tests::raw_peer::RawPeer;
+use hafleet_tests::{CommandOutput, Fleet, wait_for, wait_until};
+
+fn path_str(path: &Path) -> &str {
+    path.to_str().expect("a UTF-8 path")
+}
+
+/// Runs `hafleet pki` as an admin, with the root CA in `directory`.
+fn pki(fleet: &Fleet, directory: &Path, args: &[&str]) -> CommandOutput {
+    let args = [&["pki"], args, &["--authority", path_str(directory)]].concat();
+    fleet.client().run(&args)
+}
+
+/// Waits until every agent rejects `user` as revoked.
+fn wait_rejected(fleet: &Fleet, user: &str) {
+    for number in fleet.node_numbers() {
+        wait_until(
+            "the node rejects the revoked user",
+            FLEET_TIMEOUT,
+            || {
+                let rejected = fleet.client_as(user, &[number]).run(&["status"]);
+                rejected.code == Some(3) && rejected.stderr.contains("has been revoked")
+            },
+        );
+    }
+}
+
+#[test]
+#[ignore = "needs root"]
+fn revocations_from_two_copies_of_the_root_ca_are_merged() {
+    let fleet = Fleet::builder().nodes(2).start();
+    for user in ["eve", "mallory", "trudy"] {
+        fleet.ca().issue_user(user, "operator");
+    }
+    let first = fleet.ca().directory();
+    let second = fleet.scratch().directory("copies").join("authority");
+    let copied = Command::new("cp")
+        .arg("-r")
+        .args([&first, &second])
+        .status();
+    assert!(copied.expect("cp runs").success());
+
+    pki(&fleet, &first, &["revoke", "--person", "eve", "--publish"]).expect_code(0);
+    let revoked = pki(
+        &fleet,
+        &second,
+        &["revoke", "--person", "mallory", "--publish"],
+    );
+    let revoked = revoked.expect_code(0);
+    assert!(revoked.stdout.contains("person mallory"), "{revoked}");
+    assert!(revoked.stdout.contains("person eve"), "{revoked}");
+    for user in ["eve", "mallory"] {
+        wait_rejected(&fleet, user);
+    }
+
+    // This revocation does not consult the fleet, so its list has an outdated CRL number.
+    pki(&fleet, &first, &["revoke", "--person", "trudy"]).expect_code(0);
+    let list = first.join("revocations.pem");
+    let published = fleet
+        .client()
+        .run(&["pki", "publish-revocations", path_str(&list)]);
+    published.expect_code(0);
+    for user in ["eve", "mallory", "trudy"] {
+        wait_rejected(&fleet, user);
+    }
+    // Revocations survive a restart.
+    fleet.restart_agent(2);
+    wait_until("the agent has restarted", FLEET_TIMEOUT, || fleet.status_of(2).is_ok());
+    for user in ["eve", "mallory", "trudy"] {
+        wait_rejected(&fleet, user);
+    }
+
+    pki(&fleet, &first, &["revoke", "--person", "nobody"])
+        .expect_failure(2, &["person nobody", "--force"]);
+    pki(&fleet, &first, &["revoke", "--node", "n9", "--publish"])
+        .expect_failure(2, &["node n9", "the fleet does not know it"]);
+}
+
+/// Encodes the request with which a leader of `term` would replicate `body` as the newest spec.
+fn store_spec_request(term: u64, body: &str) -> Vec<u8> {
+    let digest = Digest::of(body.as_bytes()).to_string();
+    // StoreDocumentRequest, Document, Header and Stamp of peer.proto.
+    let revision_id = [varint_field(1, term), varint_field(2, 1), bytes_field(3, digest.as_bytes())].concat();
+    let header = [
+        bytes_field(1, b"spec"),
+        bytes_field(2, &revision_id),
+        bytes_field(4, b"ada (admin)"),
+    ];
+    let document = [bytes_field(1, &header.concat()), bytes_field(2, body.as_bytes())].concat();
+    [varint_field(1, term), bytes_field(2, &document)].concat()
+}
+
+#[test]
+#[ignore = "needs root"]
+fn new_node_accepts_no_document_from_a_revoked_node() {
+    let fleet = Fleet::builder().nodes(4).prepare();
+    (1..=3).for_each(|number| fleet.node(number).start_agent());
+    wait_until("three nodes form a fleet", FLEET_TIMEOUT, || {
+        fleet.client_for(1).apply(&fleet.spec("first"), &[]).code == Some(0)
+    });
+    let revision = fleet.spec_revision(1);
+    let ca_directory = fleet.ca().directory();
+    pki(&fleet, &ca_directory, &["revoke", "--node", "n3", "--publish"]).expect_code(0);
+    fleet.kill_agent(3);
+
+    // The new node's identity predates the revocation and has no revocation list, and the revoked node is its first
+    // contact.
+    let new_node = fleet.node(4);
+    assert!(
+        !new_node
+            .settings()
+            .identity_dir
+            .join("revocations.pem")
+            .exists()
+    );
+    let others = [1, 2].map(|number| fleet.node(number).address());
+    for other in others {
+        fleet.network().partition(new_node.address(), other);
+    }
+    let revoked_node = RawPeer::new(fleet.node(3), &fleet.node(3).settings().identity_dir);
+    let leadership = fleet.status_of(1).expect("a status").leadership;
+    let term = leadership.unwrap_or_default().term + 1;
+    let request = store_spec_request(term, &fleet.spec("theirs"));
+    new_node.start_agent();
+    wait_for("the new node defers the revoked node's write", FLEET_TIMEOUT, || {
+        let response = revoked_node.call(
+            new_node,
+            "/hafleet.v1.Peer/StoreDocument",
+            vec![request.clone()],
+        );
+        match response {
+            Err(status) if status.message().contains("list of revoked certificates") => Ok(()),
+            other => Err(format!("{other:?}")),
+        }
+    });
+    // The revoked node keeps calling while the new node fetches the revocation list. No call may succeed in between.
+    std::thread::scope(|scope| {
+        scope.spawn(|| {
+            wait_until("the new node rejects the revoked node", FLEET_TIMEOUT, || {
+                let path = "/hafleet.v1.Peer/StoreDocument";
+                let rejected = revoked_node.call(new_node, path, vec![request.clone()]);
+                let rejected = rejected.expect_err("a revoked node's write is rejected");
+                rejected.message().contains("has been revoked")
+            });
+        });
+        for other in others {
+            fleet.network().heal(new_node.address(), other);
+        }
+        fleet.wait_applied(&[1, 2, 4], &revision);
+    });
+    fleet.assert_serves(4, "first");
+    fleet.assert_serves(1, "first");
+}
+
+#[test]
+#[ignore = "needs root"]
+fn node_that_missed_a_revocation_accepts_no_document_from_the_revoked_node() {
+    let (fleet, revision) = Fleet::start_serving();
+    let host = fleet.node(3);
+    let identity = fleet.ca().issue_duplicate_node("outcast", "n9", host.address());
+    let revoked_node = RawPeer::new(host, &identity);
+    fleet.kill_agent(2);
+    let ca_directory = fleet.ca().directory();
+    pki(&fleet, &ca_directory, &["revoke", "--node", "n9", "--publish"]).expect_code(0);
+    let leadership = fleet.status_of(1).expect("a status").leadership;
+    let term = leadership.unwrap_or_default().term + 1;
+    let request = store_spec_request(term, &fleet.spec("theirs"));
+
+    fleet.node(2).start_agent();
+    wait_until("the revoked node is rejected", FLEET_TIMEOUT, || {
+        let path = "/hafleet.v1.Peer/StoreDocument";
+        let rejected = revoked_node.call(fleet.node(2), path, vec![request.clone()]);
+        let rejected = rejected.expect_err("a revoked node's write is rejected");
+        rejected.message().contains("has been revoked")
+    });
+    fleet.wait_converged(&revision);
+    fleet.assert_serves(2, "first");
+}

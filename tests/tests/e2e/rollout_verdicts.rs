@@ -1,0 +1,345 @@
+//! Rollouts, `--rollback-on-failure` and `status` never report success during an outage.
+
+use std::time::Duration;
+
+use hafleet_api::v1::{self, traffic_analysis::Verdict};
+use hafleet_tests::fleet::{FLEET_TIMEOUT, committed_revision};
+use hafleet_tests::load::{Load, LoadPlan};
+use hafleet_tests::{Fleet, wait_for, wait_until};
+
+const ROLLOUT: &str = "rollout: {waves: [1, 100%], settle: 3s}\n";
+const WAIT: [&str; 2] = ["--wait", "120s"];
+
+/// Returns a spec whose backend forwards to a second frontend, which plays the application.
+fn spec(frontend: &str, backend: &str) -> String {
+    format!(
+        "version: 1
+global: {{threads: 1}}
+frontends:
+  - {{name: web, binds: [{{address: node, port: 8080}}], default_backend: app, {frontend}}}
+  - name: application
+    binds: [{{address: 127.0.0.1, port: 8090}}]
+    raw: ['http-request return status 503 if {{ req.hdr(x-fail) -m found }}', http-request return status 200]
+backends:
+  - {{name: app, servers: [{{name: s1, address: 127.0.0.1, port: 8090}}], {backend}}}
+"
+    )
+}
+
+fn spec_with_rollout(frontend: &str, backend: &str) -> String {
+    spec(frontend, backend) + ROLLOUT
+}
+
+const DENY: &str = "raw: [http-request deny]";
+const FAIL_WITH_503: &str = "raw: [http-request set-header x-fail 1]";
+
+fn fleet(nodes: u8, spec: &str) -> Fleet {
+    let fleet = Fleet::builder().nodes(nodes).start();
+    fleet.apply_and_wait(1, spec);
+    fleet
+}
+
+/// Sends traffic to `nodes`, and waits until they have recorded some of it.
+fn load(fleet: &Fleet, nodes: &[usize]) -> Load {
+    let targets = nodes
+        .iter()
+        .map(|number| fleet.node(*number).traffic_address())
+        .collect();
+    let rate = 60 * u32::try_from(nodes.len()).unwrap();
+    let load = Load::start(fleet.outside(), LoadPlan { targets, rate });
+    let query = "sum(lbs.map(lb, sum(lb.backends.map(b, b.stot))))";
+    wait_until("the nodes have served requests", FLEET_TIMEOUT, || {
+        let served = fleet
+            .client()
+            .run(&["query", query])
+            .stdout
+            .trim()
+            .parse::<f64>();
+        served.is_ok_and(|served| served > f64::from(4 * rate))
+    });
+    load
+}
+
+fn rollout(fleet: &Fleet) -> v1::GetRolloutResponse {
+    fleet
+        .client()
+        .run(&["rollout", "--output", "json"])
+        .expect_code(0)
+        .json()
+}
+
+fn wait_for_wave(fleet: &Fleet, wave: u32) {
+    wait_until("the wave starts", FLEET_TIMEOUT, || {
+        rollout(fleet)
+            .rollout
+            .is_some_and(|rollout| rollout.wave == wave)
+    });
+}
+
+fn wait_until_served(fleet: &Fleet) {
+    wait_until("all nodes serve clients", FLEET_TIMEOUT, || {
+        let mut responses = fleet.node_numbers().into_iter().map(|number| fleet.http_get(number));
+        responses.all(|response| response.is_ok())
+    });
+}
+
+#[test]
+#[ignore = "needs root"]
+fn active_node_of_a_pair_is_the_canary() {
+    let fleet = fleet(2, &spec_with_rollout("", ""));
+    let active = fleet.leader();
+    let _load = load(&fleet, &[active]);
+    let renamed = spec_with_rollout(DENY, "").replace("name: web", "name: edge");
+    let applied = fleet.client().apply(&renamed, &WAIT).expect_code(1);
+    applied.expect_stderr(&[
+        &format!("rolled back: on {}", fleet.node(active).id()),
+        "frontend edge",
+    ]);
+    wait_until_served(&fleet);
+}
+
+#[test]
+#[ignore = "needs root"]
+fn tcp_connections_without_a_response_fail_the_canary() {
+    let fleet = Fleet::builder().nodes(2).start();
+    let tcp = |options: &str| {
+        // The second frontend closes connections that begin with a PROXY header.
+        format!(
+            "version: 1\n{ROLLOUT}raw: |
+  frontend web
+    mode tcp
+    bind :8080
+    default_backend app
+  backend app
+    mode tcp
+    server s1 127.0.0.1:8090 {options}
+  frontend application
+    mode http
+    bind 127.0.0.1:8090
+    errorfile 400 /dev/null
+    http-request return status 200\n"
+        )
+    };
+    fleet.apply_and_wait(1, &tcp(""));
+    let _load = load(&fleet, &[1]);
+    let applied = fleet
+        .client()
+        .apply(&tcp("send-proxy"), &WAIT)
+        .expect_code(1);
+    applied.expect_stderr(&["closed without a response at backend app"]);
+}
+
+#[test]
+#[ignore = "needs root"]
+fn idle_fleet_completes_a_rollout_as_inconclusive() {
+    let fleet = fleet(2, &spec_with_rollout("", ""));
+    let applied = fleet.client().apply(&spec_with_rollout("maxconn: 500", ""), &WAIT);
+    applied
+        .expect_code(0)
+        .expect_stderr(&["inconclusive", "nothing was verified"]);
+    let analysis = rollout(&fleet).promotion.unwrap().analysis.unwrap();
+    assert_eq!(analysis.verdict(), Verdict::Inconclusive);
+
+    let strict = ["--wait", "120s", "--require-pass"];
+    fleet
+        .client()
+        .apply(&spec_with_rollout("maxconn: 600", ""), &strict)
+        .expect_code(4);
+    assert!(rollout(&fleet).rollout.unwrap().paused);
+    fleet.client().run(&["rollout", "resume"]).expect_code(0);
+    wait_for_wave(&fleet, 2);
+}
+
+#[test]
+#[ignore = "needs root"]
+fn good_change_passes() {
+    let fleet = fleet(2, &spec_with_rollout("", ""));
+    let load = load(&fleet, &[1]);
+    let renamed = spec_with_rollout("", "").replace("app,", "green,");
+    let applied = fleet
+        .client()
+        .apply(&renamed, &["--wait", "120s", "--require-pass"]);
+    applied
+        .expect_code(0)
+        .expect_stderr(&["analysis passed"]);
+    load.stop_expecting_no_errors();
+}
+
+#[test]
+#[ignore = "needs root"]
+fn failure_in_the_last_wave_is_rolled_back() {
+    let fleet = fleet(2, &spec_with_rollout("", ""));
+    let _load = load(&fleet, &[1, 2]);
+    let address = fleet.node(fleet.leader()).address();
+    let breaks_the_leader =
+        format!("raw: ['http-request set-header x-fail 1 if {{ dst {address} }}']");
+    let applied = fleet.client().apply(&spec_with_rollout("", &breaks_the_leader), &WAIT);
+    applied
+        .expect_code(1)
+        .expect_stderr(&["wave 2 of 2", "5xx at backend app"]);
+    wait_until_served(&fleet);
+}
+
+#[test]
+#[ignore = "needs root"]
+fn single_node_commits_immediately_and_rolls_back_automatically() {
+    let fleet = fleet(1, &spec_with_rollout("", ""));
+    let _load = load(&fleet, &[1]);
+    committed_revision(&fleet.client().apply(&spec_with_rollout("", FAIL_WITH_503), &[]));
+    wait_until("the change is rolled back", FLEET_TIMEOUT, || {
+        rollout(&fleet).taken_back.is_some_and(|last| last.harmful)
+    });
+    wait_until_served(&fleet);
+    let applied = fleet.client().apply(&spec_with_rollout(DENY, ""), &WAIT);
+    applied
+        .expect_code(1)
+        .expect_stderr(&["rolled back", "backend app"]);
+    wait_until_served(&fleet);
+}
+
+#[test]
+#[ignore = "needs root"]
+fn server_errors_trigger_a_rollback_and_show_in_status() {
+    let fleet = fleet(2, &spec("", ""));
+    let _load = load(&fleet, &[1, 2]);
+    let options = ["--wait", "60s", "--rollback-on-failure"];
+    let applied = fleet.client().apply(&spec("", FAIL_WITH_503), &options);
+    applied
+        .expect_code(1)
+        .expect_stderr(&["5xx at backend app", "rolled back to"]);
+    wait_until_served(&fleet);
+
+    fleet.apply_and_wait(1, &spec("", FAIL_WITH_503));
+    wait_for("a critical problem", FLEET_TIMEOUT, || {
+        let health = fleet.client().run(&["check", "health"]);
+        let is_reported = health.code == Some(2) && health.stdout.contains("to app fail with 5xx");
+        is_reported.then_some(()).ok_or(health)
+    });
+}
+
+#[test]
+#[ignore = "needs root"]
+fn displaced_apply_exits_with_status_1() {
+    let slow = |field: &str| spec_with_rollout(field, "").replace("3s", "60s");
+    let fleet = fleet(2, &slow(""));
+    let client = fleet.client();
+    let displace = |spec: &str, last_wave: bool, command: &(dyn Fn() + Sync)| {
+        std::thread::scope(|scope| {
+            let waiting = scope.spawn(|| client.apply(spec, &WAIT));
+            wait_for_wave(&fleet, 1);
+            if last_wave {
+                client.run(&["rollout", "promote", "--all"]).expect_code(0);
+            }
+            command();
+            waiting
+                .join()
+                .unwrap()
+                .expect_code(1)
+                .expect_stderr(&["ada (admin)"]);
+        });
+    };
+    let run = |args: &[&str]| drop(client.run(args).expect_code(0));
+    let current = || client.run(&["spec", "get"]).expect_code(0).stdout;
+    let urgent = |field| drop(client.apply(&slow(field), &["--now"]).expect_code(0));
+
+    displace(&slow("maxconn: 501"), false, &|| urgent("maxconn: 701"));
+    displace(&slow("maxconn: 502"), true, &|| urgent("maxconn: 702"));
+    displace(&slow("maxconn: 503"), false, &|| {
+        run(&["rollback", "--yes", "--wait", "30s"]);
+    });
+    assert!(
+        current().contains("702"),
+        "rollback only aborts the rollout"
+    );
+    let newest = client.status().unwrap().spec.unwrap().revision;
+    displace(&slow("maxconn: 505"), false, &|| {
+        run(&["rollback", &newest, "--yes"]);
+    });
+    displace(&slow("maxconn: 504"), true, &|| run(&["rollout", "abort"]));
+    assert!(current().contains("702"));
+}
+
+#[test]
+#[ignore = "needs root"]
+fn queued_apply_does_not_undo_the_change_that_it_waited_for() {
+    let fleet = fleet(2, &spec_with_rollout("", ""));
+    let client = fleet.client();
+    client
+        .apply(&spec_with_rollout("maxconn: 500", ""), &[])
+        .expect_code(0);
+    let stale = spec_with_rollout("", "balance: leastconn");
+    let queued = client.apply(&stale, &WAIT);
+    assert!(queued.elapsed > Duration::from_secs(2), "{queued}");
+    queued.expect_failure(
+        3,
+        &["undoes revision", "frontends[web].maxconn", "--overwrite"],
+    );
+    let audit = client.run(&["audit"]).expect_code(0).stdout;
+    let failed = audit
+        .lines()
+        .filter(|line| line.contains("ApplySpec") && line.contains("failed"));
+    assert_eq!(failed.count(), 2, "{audit}");
+
+    // Another admin is only warned, because the revision existed before the command started.
+    let ca_directory = fleet.ca().directory();
+    let (ca, out) = (
+        ca_directory.display().to_string(),
+        ca_directory.with_file_name("bob").display().to_string(),
+    );
+    let issue = [
+        "pki",
+        "issue",
+        "--person",
+        "bob",
+        "--role",
+        "admin",
+        "--authority",
+        &ca,
+        "--out",
+        &out,
+    ];
+    client.run(&issue).expect_code(0);
+    let bob = fleet.client_as("bob", &[1]);
+    let file = fleet
+        .scratch()
+        .file("stale.yaml", &stale)
+        .display()
+        .to_string();
+    for command in ["plan", "apply"] {
+        let finished = bob.run(&[command, &file]).expect_code(0);
+        assert!(
+            finished
+                .to_string()
+                .contains("by ada (admin) (frontends[web].maxconn)"),
+            "{finished}"
+        );
+    }
+}
+
+#[test]
+#[ignore = "needs root"]
+fn plan_warns_about_rollouts_only_if_there_are_waves() {
+    const ACCESS: &str = "access: [{deny: [192.0.2.1]}]";
+    let fleet = fleet(2, &spec("", ""));
+    let plan = |spec: &str| {
+        let file = fleet.scratch().file("plan.yaml", spec);
+        fleet
+            .client()
+            .run(&["plan", file.to_str().unwrap(), "--output", "json"])
+            .expect_code(0)
+            .json::<v1::PlanSpecResponse>()
+    };
+    let has_caveat = |plan: &v1::PlanSpecResponse| {
+        let mut warnings = plan.warnings.iter();
+        warnings.any(|warning| warning.message.contains("can fail a rollout"))
+    };
+
+    let direct = plan(&spec(ACCESS, ""));
+    assert!(direct.waves.is_empty(), "{direct:?}");
+    assert!(!has_caveat(&direct), "{direct:?}");
+
+    fleet.apply_and_wait(1, &spec_with_rollout("", ""));
+    let in_waves = plan(&spec_with_rollout(ACCESS, ""));
+    assert!(!in_waves.waves.is_empty(), "{in_waves:?}");
+    assert!(has_caveat(&in_waves), "{in_waves:?}");
+}

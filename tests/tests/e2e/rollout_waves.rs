@@ -1,0 +1,157 @@
+//! Specs with a `rollout` policy: each change reaches one node first and then the others, even across a leader change.
+
+use std::time::{Duration, Instant};
+
+use hafleet_api::v1;
+use hafleet_tests::deadline::repeat_for;
+use hafleet_tests::fleet::FLEET_TIMEOUT;
+use hafleet_tests::load::{Load, LoadPlan};
+use hafleet_tests::spec::{MARKER_HEADER, marked_spec};
+use hafleet_tests::{Fleet, wait_for};
+
+/// Adds a two-wave rollout policy to `spec`, in which each wave is observed for `settle` seconds.
+fn with_rollout_policy(spec: &str, settle: u32) -> String {
+    format!("{spec}rollout: {{waves: [1, 100%], settle: {settle}s, patience: {settle}s}}\n")
+}
+
+/// Starts a three-node fleet that serves `first` and has a rollout policy.
+fn serving(settle: u32) -> Fleet {
+    let (fleet, _) = Fleet::start_serving();
+    // Adding the policy does not affect clients, so it starts no rollout.
+    let first = with_rollout_policy(&fleet.spec("first"), settle);
+    let applied = fleet.client().apply(&first, &["--wait", "30s"]);
+    let applied = applied.expect_code(0).json::<v1::WriteSpecResponse>();
+    assert_eq!(applied.rollout, None);
+    fleet
+}
+
+fn rollout(fleet: &Fleet) -> v1::GetRolloutResponse {
+    let args = ["rollout", "--output", "json"];
+    fleet.client().run(&args).expect_code(0).json()
+}
+
+/// Returns the number of nodes that serve the spec with `marker`.
+fn count_serving(fleet: &Fleet, marker: &str) -> usize {
+    let numbers = fleet.node_numbers().into_iter();
+    let responses = numbers.filter_map(|number| fleet.http_get(number).ok());
+    let marked = responses.filter(|response| response.header(MARKER_HEADER) == Some(marker));
+    marked.count()
+}
+
+fn load(fleet: &Fleet) -> Load {
+    let numbers = fleet.node_numbers().into_iter();
+    let targets = numbers.map(|number| fleet.node(number).traffic_address()).collect();
+    Load::start(fleet.outside(), LoadPlan { targets, rate: 100 })
+}
+
+#[test]
+#[ignore = "needs root"]
+fn change_reaches_one_node_before_the_others() {
+    let fleet = serving(3);
+    let load = load(&fleet);
+    let second = with_rollout_policy(&fleet.spec("second"), 3);
+    let applied = fleet.client().apply(&second, &["-m", "a change"]);
+    applied.expect_code(0);
+    assert_eq!(count_serving(&fleet, "second"), 1);
+    let active = rollout(&fleet).rollout.unwrap_or_default();
+    assert_eq!((active.wave, active.waves.len()), (1, 2));
+    // Applying the same spec again does nothing. Another spec has to wait for the rollout to finish.
+    fleet.client().apply(&second, &[]).expect_code(0);
+    let third = with_rollout_policy(&fleet.spec("third"), 3);
+    let rejected = fleet.client().apply(&third, &[]).expect_code(3);
+    assert!(
+        rejected.stderr.contains("a rollout by ada (admin)"),
+        "{rejected}"
+    );
+    let applied = fleet.client().apply(&third, &["--wait", "60s"]);
+    applied.expect_code(0);
+    fleet.wait_served("third");
+    let outcome = load.stop();
+    assert_eq!(outcome.failed(), 0, "{outcome}");
+    let history = fleet.client().run(&["spec", "history"]).expect_code(0);
+    assert!(history.stdout.contains("a change"), "{history}");
+    assert_eq!(rollout(&fleet).taken_back, None);
+}
+
+#[test]
+#[ignore = "needs root"]
+fn regression_stops_at_the_canary_and_operators_control_rollouts() {
+    let fleet = serving(30);
+    let canary = fleet.follower();
+    let traffic = load(&fleet);
+    // No server listens on this port.
+    let bad = marked_spec("bad", &[(fleet.outside_address(), 9).into()]);
+    let bad = with_rollout_policy(&bad, 30);
+    let applied = fleet
+        .client()
+        .apply(&bad, &["--wait", "60s"])
+        .expect_code(1);
+    assert!(applied.stderr.contains("rolled back: "), "{applied}");
+    fleet.wait_served("first");
+    let outcome = traffic.stop();
+    assert!(outcome.failed() < 1_000, "{outcome}");
+    let repeated = fleet.client().apply(&bad, &[]).expect_code(3);
+    assert!(repeated.stderr.contains("--again"), "{repeated}");
+
+    let second = with_rollout_policy(&fleet.spec("second"), 30);
+    fleet.client().apply(&second, &[]).expect_code(0);
+    let run = |args: &[&str]| fleet.client().run(args).expect_code(0);
+    run(&["rollout", "pause", "-m", "lunch"]);
+    let status = run(&["rollout"]);
+    assert!(status.stdout.contains("lunch"), "{status}");
+    run(&["rollout", "resume"]);
+    run(&["rollout", "promote", "--all"]);
+    fleet.wait_served("second");
+
+    let first = with_rollout_policy(&fleet.spec("first"), 30);
+    fleet
+        .client()
+        .apply(&first, &["--now", "--wait", "30s"])
+        .expect_code(0);
+    fleet.wait_served("first");
+    // Applying the current spec again aborts the rollout.
+    fleet.client().apply(&second, &[]).expect_code(0);
+    assert_eq!(count_serving(&fleet, "second"), 1);
+    fleet
+        .client()
+        .apply(&first, &["--wait", "30s"])
+        .expect_code(0);
+    fleet.wait_served("first");
+    repeat_for(Instant::now(), Duration::from_secs(2), || {
+        fleet.assert_serves(canary, "first");
+    });
+}
+
+#[test]
+#[ignore = "needs root"]
+fn new_leader_continues_the_rollout() {
+    let fleet = serving(5);
+    let second = with_rollout_policy(&fleet.spec("second"), 5);
+    fleet.client().apply(&second, &[]).expect_code(0);
+    let leader = fleet.leader();
+    fleet.kill_agent(leader);
+    let others = fleet.all_except(&[leader]);
+    fleet.wait_served_by(&others, "second");
+    fleet.restart_agent(leader);
+    fleet.wait_served("second");
+}
+
+#[test]
+#[ignore = "needs root"]
+fn spec_that_later_nodes_reject_is_rolled_back() {
+    let fleet = serving(4);
+    // The file is deleted after the first node has read it.
+    let page = fleet.scratch().file("page.http", "HTTP/1.0 503 no\r\n\r\n");
+    let marker = format!("second\n      - errorfile 503 {}", page.display());
+    let second = with_rollout_policy(&fleet.spec(&marker), 4);
+    fleet.client().apply(&second, &[]).expect_code(0);
+    std::fs::remove_file(&page).expect("the error page is removed");
+    wait_for("the rollout is rolled back", FLEET_TIMEOUT, || {
+        let last = rollout(&fleet).taken_back;
+        match last.filter(|last| last.harmful) {
+            Some(_) => Ok(()),
+            None => Err("no rollback yet".to_owned()),
+        }
+    });
+    fleet.wait_served("first");
+}

@@ -1,0 +1,86 @@
+//! A node that ran standalone with the fleet's name and root CA, and then joins the fleet. The fleet's documents win,
+//! even if the node's revisions are higher (invariant I14).
+
+use hafleet_api::v1;
+use hafleet_tests::agent::PORT;
+use hafleet_tests::fleet::FLEET_TIMEOUT;
+use hafleet_tests::{Fleet, wait_for};
+
+/// The node that first runs standalone.
+const STANDALONE: usize = 4;
+
+fn revision(info: Option<&v1::RevisionInfo>) -> &str {
+    info.map_or("", |info| info.revision.as_str())
+}
+
+#[test]
+#[ignore = "needs root"]
+fn standalone_node_adopts_the_fleets_spec_when_it_joins() {
+    let seeds: Vec<_> = (1..STANDALONE)
+        .map(|number| format!("10.77.0.{}:{PORT}", 10 + number))
+        .collect();
+    let fleet = Fleet::builder()
+        .nodes(4)
+        .settings(move |settings| settings.seeds.clone_from(&seeds))
+        .prepare();
+    let members = [1, 2, 3];
+    for number in members {
+        fleet.node(number).start_agent();
+    }
+    fleet.leader_among(&members);
+    for number in 1..=4 {
+        fleet.apply(1, &fleet.spec(&format!("write-{number}")));
+    }
+    let newest = fleet.apply(1, &fleet.spec("of-the-fleet"));
+
+    let joining = fleet.node(STANDALONE);
+    joining.set_seeds_enabled(false);
+    joining.start_agent();
+    fleet.leader_among(&[STANDALONE]);
+    // The standalone node starts with the same text as the fleet's first spec, as is likely when a user experiments.
+    fleet.apply(STANDALONE, &fleet.spec("write-1"));
+    for _ in 0..2 {
+        fleet.restart_agent(STANDALONE);
+        fleet.leader_among(&[STANDALONE]);
+    }
+    let standalone_revision = fleet.apply(STANDALONE, &fleet.spec("tried-alone"));
+    let term = |revision: &str| -> Option<u64> { revision.split('.').next()?.parse().ok() };
+    assert!(term(&standalone_revision) > term(&newest), "{standalone_revision} and {newest}");
+
+    joining.kill_agent();
+    joining.set_seeds_enabled(true);
+    joining.start_agent();
+    for number in fleet.node_numbers() {
+        let status = wait_for("the node has the fleet's spec and lists the conflict", FLEET_TIMEOUT, || {
+            let status = fleet.status_of(number)?;
+            let has_converged = revision(status.spec.as_ref()) == newest
+                && status.nodes.len() == STANDALONE
+                && status.conflicts.iter().any(|conflict| conflict.revision == standalone_revision);
+            has_converged
+                .then_some(status.clone())
+                .ok_or(format!("{status:#?}"))
+        });
+        let fleet_origin = status.spec.as_ref().map(|spec| spec.origin.clone());
+        let conflict_origins = status.conflicts.iter().map(|conflict_origins| &conflict_origins.origin);
+        assert!(
+            conflict_origins.clone()
+                .all(|origin| Some(origin) != fleet_origin.as_ref() && !origin.is_empty())
+        );
+        assert_eq!(status.conflicts.len(), conflict_origins.count());
+    }
+    fleet.wait_served("of-the-fleet");
+    joining.wait_logged("of another fleet");
+    for args in [["status"].as_slice(), &["spec", "history"]] {
+        let output = fleet.client_for(1).run(args).expect_code(0);
+        assert!(
+            output.stdout.contains("from another fleet") && output.stdout.contains(&standalone_revision),
+            "{output}"
+        );
+    }
+
+    // An operator can still restore the standalone spec explicitly.
+    let client = fleet.client_for(2);
+    let restored = client.run(&["spec", "rollback", &standalone_revision, "-m", "it was right"]);
+    restored.expect_code(0);
+    fleet.wait_served("tried-alone");
+}

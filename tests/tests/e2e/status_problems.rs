@@ -1,0 +1,275 @@
+//! Problems in `hafleet status`: faults that affect clients are reported, and clear when their cause is fixed.
+
+use std::fs;
+use std::os::unix::fs::PermissionsExt as _;
+use std::path::{Path, PathBuf};
+use std::process::Command;
+use std::time::{Duration, Instant};
+
+use hafleet_api::v1::{self, haproxy_status::Health, problem::Level};
+use hafleet_tests::certificate::TestCertificate;
+use hafleet_tests::deadline::repeat_for;
+use hafleet_tests::fleet::FLEET_TIMEOUT;
+use hafleet_tests::host::hafleet_binary;
+use hafleet_tests::process::Process;
+use hafleet_tests::{Fleet, wait_for};
+use rustix::process::Signal;
+
+/// Returns the problems above the information level that `user` sees.
+fn problems_seen_by(fleet: &Fleet, user: &str) -> Result<Vec<v1::Problem>, String> {
+    let status = fleet.client_as(user, &fleet.node_numbers()).status()?;
+    let problems = status.problems.into_iter();
+    Ok(problems
+        .filter(|problem| problem.level() > Level::Information)
+        .collect())
+}
+
+/// Waits for a problem with `id` that satisfies `predicate`.
+#[track_caller]
+fn wait_problem(fleet: &Fleet, id: &str, predicate: impl Fn(&v1::Problem) -> bool) -> v1::Problem {
+    wait_for(id, FLEET_TIMEOUT, || {
+        let problems = problems_seen_by(fleet, "ada")?;
+        let mut candidates = problems.iter();
+        let matching = candidates.find(|problem| problem.id == id && predicate(problem));
+        matching.cloned().ok_or(format!("{problems:#?}"))
+    })
+}
+
+#[track_caller]
+fn wait_healthy(fleet: &Fleet) {
+    wait_for("status has no problems", FLEET_TIMEOUT, || {
+        match problems_seen_by(fleet, "ada")? {
+            none if none.is_empty() => Ok(()),
+            problems => Err(format!("{problems:#?}")),
+        }
+    });
+}
+
+/// Returns a spec with one server per port (`s1`, `s2`, …) and fast health checks.
+fn spec_with_checks(fleet: &Fleet, ports: &[u16]) -> String {
+    let outside = fleet.outside_address();
+    let servers = ports.iter().enumerate().map(|(index, port)| {
+        let number = index + 1;
+        format!("  - {{name: s{number}, address: {outside}, port: {port}}}\n")
+    });
+    format!(
+        "version: 1\nfrontends:\n- name: web\n  binds: [{{address: node, port: 8080}}]\n  default_backend: app\n\
+         backends:\n- name: app\n  health_check: {{type: tcp, interval: 300ms, fall: 1, rise: 1}}\n  servers:\n{}",
+        servers.collect::<String>()
+    )
+}
+
+/// Issues the viewer `tom` a certificate that is valid for 30 seconds.
+fn issue_short_lived_user(fleet: &Fleet) {
+    let ca_directory = fleet.ca().directory();
+    let mut command = Command::new(hafleet_binary());
+    command.args(["pki", "issue", "--person", "tom", "--role", "viewer"]);
+    command
+        .args(["--valid-for", "30s", "--authority"])
+        .arg(&ca_directory);
+    command.arg("--out").arg(ca_directory.with_file_name("tom"));
+    let output = command.output().expect("the command runs");
+    assert!(output.status.success(), "{output:?}");
+}
+
+#[test]
+#[ignore = "needs root"]
+fn reports_invalid_managed_and_node_local_certificates() {
+    let fleet = Fleet::builder().start();
+    let directory = |name: &str| fleet.scratch().directory(name);
+    let managed = TestCertificate::generate(directory("kept"), "www.example.com", "ec:prime256v1");
+    let local = TestCertificate::generate(directory("own"), "old.example.com", "ec:prime256v1");
+    let expired = local.issue_expired();
+    let read = |file: &str| fs::read_to_string(file).expect("the file is readable");
+    let write_on_nodes = |pem: &str| {
+        for number in fleet.node_numbers() {
+            let home = &fleet.node(number).settings().home;
+            fs::write(home.join("certificates/own.pem"), pem).expect("the certificate is written");
+        }
+    };
+    write_on_nodes(&(read(&expired) + &read(&local.path("chain.pem")) + &read(&local.path("key.pem"))));
+    let client = fleet.client();
+    let put = |file: &str, extra_args: &[&str]| {
+        let (key, chain) = (managed.path("key.pem"), managed.path("chain.pem"));
+        let args = ["certificate", "put", "www.pem", file, &key, &chain];
+        client.run(&[&args, extra_args].concat()).expect_code(0);
+    };
+    put(&managed.issue_expired(), &["--allow-expired"]);
+    let _servers = fleet.start_servers([8101]);
+    let binds = "binds: [{address: node, port: 8443, tls: {certificates: [www.pem, own.pem]}}]\n  routes:\n  \
+                 - {host: api.example.com, backend: app}\n  - {host: www.example.com, backend: app}";
+    let plain_bind = "binds: [{address: node, port: 8080}]";
+    let spec = spec_with_checks(&fleet, &[8101]).replace(plain_bind, binds);
+    fleet.apply_and_wait(1, &spec);
+
+    for name in ["www.pem", "own.pem"] {
+        let is_on_all_nodes =
+            |problem: &v1::Problem| problem.subject == name && problem.node_ids.len() == 3;
+        let problem = wait_problem(&fleet, "certificate-ends", is_on_all_nodes);
+        assert_eq!(problem.level(), Level::Critical, "{problem:?}");
+    }
+    let problem = wait_problem(&fleet, "certificate-without-name", |_| true);
+    assert!(
+        problem.sentence.contains("for api.example.com"),
+        "{problem:?}"
+    );
+    client.run(&["check", "health"]).expect_code(2);
+    client.run(&["check", "certificates"]).expect_code(2);
+
+    put(&managed.path("cert.pem"), &[]);
+    write_on_nodes(&local.pem());
+    let without_api_route = spec.replace("  - {host: api.example.com, backend: app}\n", "");
+    fleet.apply(1, &without_api_route);
+    wait_healthy(&fleet);
+    client.run(&["check", "certificates"]).expect_code(0);
+
+    // An expiring client certificate is reported only to its holder.
+    issue_short_lived_user(&fleet);
+    wait_for("tom's certificate is reported as expiring", FLEET_TIMEOUT, || {
+        let problems = problems_seen_by(&fleet, "tom")?;
+        let is_reported = problems.iter().any(|problem| problem.id == "your-certificate-ends");
+        is_reported.then_some(()).ok_or(format!("{problems:?}"))
+    });
+    wait_healthy(&fleet);
+}
+
+#[test]
+#[ignore = "needs root"]
+fn down_server_is_reported_across_undrains_and_reloads() {
+    let fleet = Fleet::builder().start();
+    let mut servers = fleet.start_servers([8101, 8102, 8103]);
+    fleet.apply_and_wait(1, &spec_with_checks(&fleet, &[8101, 8102, 8103]));
+    let client = fleet.client();
+    client.run(&["server", "drain", "app/s1"]).expect_code(0);
+    wait_for("the server is drained on all nodes", FLEET_TIMEOUT, || {
+        let servers = client.run(&["servers", "app"]);
+        let drained = servers.stdout.contains("DRAIN") && !servers.stdout.contains("DOWN");
+        drained.then_some(()).ok_or(servers.to_string())
+    });
+    // The agents now sample two of three servers in service, which is expected and raises no problem.
+    repeat_for(Instant::now(), Duration::from_secs(6), || {
+        let problems = problems_seen_by(&fleet, "ada");
+        assert!(problems.as_ref().is_ok_and(Vec::is_empty), "{problems:#?}");
+    });
+    drop(servers.pop());
+    client.run(&["server", "ready", "app/s1"]).expect_code(0);
+    let is_s3 = |problem: &v1::Problem| {
+        problem.sentence == "s3 of app is DOWN on all load balancers (2 of 3 up)"
+    };
+    let before = wait_problem(&fleet, "server-down", is_s3);
+    // A spec applied in the same second could be blamed for the problem, because HAProxy counts whole seconds and
+    // clocks differ. Wait until that is ruled out.
+    repeat_for(Instant::now(), Duration::from_secs(3), || {
+        let problems = problems_seen_by(&fleet, "ada");
+        assert!(problems.is_ok_and(|all| all.iter().any(is_s3)));
+    });
+
+    client
+        .run(&["node", "reload", "n1", "n2", "n3"])
+        .expect_code(0);
+    let spec = spec_with_checks(&fleet, &[8101, 8102, 8103]).replace("fall: 1", "fall: 2");
+    let revision = fleet.apply_and_wait(1, &spec);
+    let after = wait_problem(&fleet, "server-down", is_s3);
+    let seconds = |problem: &v1::Problem| problem.since.as_ref().map(|at| at.seconds);
+    assert!(seconds(&after) <= seconds(&before), "{before:?} {after:?}");
+    assert!(!after.cause.contains(&revision), "{after:?}");
+}
+
+/// Returns a copy of the HAProxy binary in `home`, which the test may replace.
+fn copy_of_haproxy(home: &Path) -> PathBuf {
+    let binary = home.join("bin/haproxy");
+    if !binary.exists() {
+        fs::create_dir_all(home.join("bin")).expect("a directory");
+        fs::copy("/usr/sbin/haproxy", &binary).expect("HAProxy is installed");
+    }
+    binary
+}
+
+/// Replaces `binary` with a copy that reports another version, as a package upgrade does.
+fn upgrade(binary: &Path) {
+    let output = Command::new(binary).arg("-v").output().expect("the process runs");
+    let output = String::from_utf8_lossy(&output.stdout).into_owned();
+    let version = output.split_whitespace().nth(2).expect("a version");
+    let mut next_version = version.as_bytes().to_vec();
+    let last_byte = next_version.last_mut().expect("a non-empty version");
+    *last_byte = if *last_byte == b'9' { b'8' } else { b'9' };
+    let mut bytes = fs::read(binary).expect("the binary is accessible");
+    let offsets: Vec<_> = bytes
+        .windows(version.len())
+        .enumerate()
+        .filter(|(_, window)| *window == version.as_bytes())
+        .map(|(offset, _)| offset)
+        .collect();
+    for offset in offsets {
+        bytes[offset..offset + next_version.len()].copy_from_slice(&next_version);
+    }
+    let temporary = binary.with_extension("new");
+    fs::write(&temporary, bytes).expect("a file");
+    fs::set_permissions(&temporary, fs::Permissions::from_mode(0o755)).expect("the binary is accessible");
+    fs::rename(&temporary, binary).expect("the binary is replaced");
+}
+
+#[test]
+#[ignore = "needs root"]
+fn reports_outdated_hung_and_crashing_haproxy_with_a_remedy() {
+    let fleet = Fleet::builder().nodes(1).settings(|settings| {
+        let binary = copy_of_haproxy(&settings.home);
+        settings.haproxy_lines.push(format!("binary = {binary:?}"));
+    });
+    let fleet = fleet.start();
+    let _servers = fleet.start_servers([8101]);
+    fleet.apply_and_wait(1, &spec_with_checks(&fleet, &[8101]));
+    wait_healthy(&fleet);
+    let client = fleet.client();
+
+    upgrade(&copy_of_haproxy(&fleet.node(1).settings().home));
+    let problem = wait_problem(&fleet, "haproxy-outdated", |_| true);
+    assert_eq!(problem.next_step, "hafleet node reload n1");
+    let check = client.run(&["check", "security"]);
+    assert!(check.stdout.contains("haproxy-outdated"), "{check}");
+    client.run(&["node", "reload", "n1"]).expect_code(0);
+    wait_healthy(&fleet);
+
+    let stopped = fleet.node(1).haproxy();
+    stopped.signal(Signal::STOP);
+    let problem = wait_problem(&fleet, "haproxy-down", |_| true);
+    assert_eq!(
+        problem.next_step,
+        format!("`kill -CONT {}` there", stopped.pid)
+    );
+    stopped.signal(Signal::CONT);
+    wait_healthy(&fleet);
+
+    let mut last_pid = 0;
+    for _ in 0..3 {
+        // Wait for the new process to be up; one that is still starting does not count.
+        last_pid = wait_for("a new HAProxy process is up", FLEET_TIMEOUT, || {
+            let status = fleet.status_of(1)?;
+            let haproxy = status.nodes.first().and_then(|node| node.haproxy.as_ref());
+            let serving = haproxy.filter(|haproxy| haproxy.health() == Health::Up && haproxy.pid != last_pid);
+            serving.map(|haproxy| haproxy.pid).ok_or(format!("{haproxy:?}"))
+        });
+        let process = Process::find(last_pid);
+        process.expect("HAProxy is running").signal(Signal::SEGV);
+    }
+    let problem = wait_problem(&fleet, "haproxy-ends", |_| true);
+    assert_eq!(problem.level(), Level::Critical);
+    assert!(problem.cause.contains("SIGSEGV"), "{problem:?}");
+}
+
+#[test]
+#[ignore = "needs root"]
+fn outage_is_not_blamed_on_an_unrelated_change() {
+    let fleet = Fleet::builder().start();
+    let servers = fleet.start_servers([8101]);
+    let spec = spec_with_checks(&fleet, &[8101]);
+    fleet.apply(1, &spec);
+    let commented = format!("{}# a comment\n", spec.replace("port: 8080", "port: 8081"));
+    let revision = fleet.apply_and_wait(1, &commented);
+    wait_healthy(&fleet);
+    drop(servers);
+    let problem = wait_problem(&fleet, "backend-down", |problem| {
+        problem.node_ids.len() == 3
+    });
+    assert!(!problem.cause.contains(&revision), "{problem:?}");
+}

@@ -1,0 +1,109 @@
+//! The support bundle that `hafleet support` writes, with and without a reachable agent.
+
+use std::collections::BTreeMap;
+use std::fs;
+use std::os::unix::fs::PermissionsExt as _;
+use std::path::Path;
+use std::process::Command;
+
+use hafleet_tests::Fleet;
+use hafleet_tests::client::CommandOutput;
+use serde_json::Value;
+
+/// Unpacks the archive at `path`, and returns its contents by file name.
+fn unpack(fleet: &Fleet, path: &Path) -> BTreeMap<String, String> {
+    let mode = fs::metadata(path).expect("an archive").permissions().mode();
+    assert_eq!(mode & 0o777, 0o600);
+    let directory = fleet.scratch().new_path("unpacked");
+    fs::create_dir(&directory).expect("a directory");
+    let mut tar = Command::new("tar");
+    tar.args(["--strip-components=1", "-xzf"])
+        .arg(path)
+        .arg("-C")
+        .arg(&directory);
+    fleet.client().run_command(tar).expect_code(0);
+    let files = fs::read_dir(&directory).expect("the directory is readable").flatten();
+    let contents = files.map(|file| {
+        let text = fs::read_to_string(file.path()).expect("a UTF-8 file");
+        (file.file_name().to_string_lossy().into_owned(), text)
+    });
+    contents.collect()
+}
+
+#[test]
+#[ignore = "needs root"]
+fn bundle_is_complete_and_contains_no_secrets() {
+    let fleet = Fleet::builder().start();
+    let secrets = "    raw:\n      - 'http-request set-header Authorization \"Basic geheim-basic\"'\n      \
+                   - 'stats auth ada:geheim-stats'\n";
+    let spec = fleet.spec("first").replace("    raw:\n", secrets);
+    assert!(spec.contains("geheim"), "{spec}");
+    let revision = fleet.apply_and_wait(1, &spec);
+    // HAProxy quotes rejected lines in its errors, which end up in the audit log.
+    let with_typo = spec.replace("geheim-basic\"", "geheim-refused");
+    fleet.client().apply(&with_typo, &[]).expect_code(2);
+
+    let config = fleet.node(1).settings().config_path().display().to_string();
+    let write_bundle = |number: usize, name: &str| -> (CommandOutput, BTreeMap<String, String>) {
+        let out = fleet.scratch().new_path(name);
+        let args = ["support", "--config", &config, "--output", "json", "--out"];
+        let client = fleet.client_for(number);
+        let written = client.run(&[&args[..], &[&out.display().to_string()]].concat());
+        let written = written.expect_code(0);
+        assert_eq!(written.json::<Value>()["file"], out.display().to_string());
+        (written, unpack(&fleet, &out))
+    };
+    let (_, files) = write_bundle(2, "whole.tar.gz");
+    for (name, fragments) in [
+        ("README.txt", &["before you send it", "spec.yaml"][..]),
+        (
+            "versions.txt",
+            &["hafleet ", "HAProxy ", "kernel ", "distribution "],
+        ),
+        ("status.json", &["n1", "n2", "n3", &revision]),
+        ("nodes.json", &["\"reloads\"", "\"id\": \"n3\""]),
+        ("audit.json", &["ApplySpec", "OUTCOME_FAILED"]),
+        ("history.json", &[&revision]),
+        ("traces.json", &["\"steps\""]),
+        ("info.json", &["Uptime_sec", "\"node\": \"n2\""]),
+        ("haproxies.json", &["\"app\"", "\"s1\""]),
+        (
+            "check.txt",
+            &["HEALTH ", "CONVERGED OK", "SECURITY ", "CERTIFICATES "],
+        ),
+        ("spec.yaml", &["http-request set-header (left out)", "8080"]),
+        ("agent.toml", &["fleet = \"shop\""]),
+        ("haproxy.cfg", &["frontend web", "stats auth (left out)"]),
+    ] {
+        let text = files.get(name).map_or("", String::as_str);
+        for fragment in fragments {
+            assert!(
+                text.contains(fragment),
+                "{fragment:?} is missing in {name}:\n{text}"
+            );
+        }
+    }
+    for (name, text) in &files {
+        assert!(!text.contains("geheim"), "{name}: {text}");
+        assert!(!text.contains("PRIVATE KEY"), "{name}: {text}");
+    }
+
+    // Without the local agent, the bundle still has the machine's files, and states what is missing.
+    fleet.kill_agent(1);
+    let (result, files) = write_bundle(1, "alone.tar.gz");
+    result.expect_stderr(&["without the fleet: ", "nothing listens there"]);
+    for (name, fragment) in [
+        ("README.txt", "without the fleet: "),
+        ("agent.toml", "fleet = \"shop\""),
+        ("haproxy.cfg", "frontend web"),
+        ("info.txt", "Uptime_sec: "),
+        ("stat.csv", "app,s1,"),
+    ] {
+        let text = files.get(name).map_or("", String::as_str);
+        assert!(
+            text.contains(fragment),
+            "{fragment:?} is missing in {name}:\n{text}"
+        );
+    }
+    assert!(files.values().all(|text| !text.contains("geheim")));
+}

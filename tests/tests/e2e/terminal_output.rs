@@ -1,0 +1,110 @@
+//! Output on narrow and dumb terminals: it fits the width, and values that a user may copy are never truncated.
+
+use hafleet_tests::fleet::FLEET_TIMEOUT;
+use hafleet_tests::terminal::Terminal;
+use hafleet_tests::{Fleet, wait_for};
+
+/// Runs `hafleet` on an 80-column terminal of type `term`, and returns its output lines.
+fn output_lines(fleet: &Fleet, term: &str, args: &[&str]) -> Vec<String> {
+    let mut terminal = Terminal::start_with_term(term, &fleet.client(), 80, args);
+    terminal.wait_exit();
+    terminal.lines()
+}
+
+#[test]
+#[ignore = "needs root"]
+fn output_fits_80_columns_without_truncation() {
+    let fleet = Fleet::builder().start();
+    let spec = format!(
+        "{}      - {{ name: broken-since-yesterday, address: {}, port: 8199 }}\n    health_check: {{ type: tcp, interval: 200ms, fall: 1 }}\n",
+        fleet.spec("first"),
+        fleet.outside_address()
+    );
+    let revision = fleet.apply_and_wait(1, &spec);
+    let check_result = "Layer4 connection problem: Connection refused";
+    wait_for("status reports the down server", FLEET_TIMEOUT, || {
+        let servers = fleet.client().run(&["servers"]).stdout;
+        let status = fleet.client().run(&["status"]).stdout;
+        let is_reported = servers.contains(check_result) && status.contains("broken-since-yesterday");
+        is_reported.then_some(()).ok_or(format!("{servers}\n{status}"))
+    });
+    for command in [
+        &["status"][..],
+        &["nodes"],
+        &["servers"],
+        &["check", "health"],
+        &["node", "show"],
+        &["audit"],
+        &["spec", "history"],
+    ] {
+        let lines = output_lines(&fleet, "xterm-256color", command);
+        let text = lines.join("\n");
+        let is_command = |line: &str| line.trim_start_matches([' ', '$']).starts_with("hafleet ");
+        let mut prose_lines = lines.iter().filter(|line| !is_command(line));
+        let too_long = prose_lines.find(|line| line.chars().count() > 80);
+        assert_eq!(too_long, None, "{command:?}:\n{text}");
+        assert!(lines.len() > 2, "{command:?}:\n{text}");
+    }
+    let nodes = output_lines(&fleet, "xterm-256color", &["nodes"]).join("\n");
+    for expected in [
+        "10.77.0.11:7440",
+        "leader",
+        revision.as_str(),
+        "EXPIRY",
+    ] {
+        assert!(nodes.contains(expected), "{expected:?} is missing in\n{nodes}");
+    }
+}
+
+#[test]
+#[ignore = "needs root"]
+fn dumb_terminal_gets_no_escape_sequences() {
+    let (fleet, first) = Fleet::start_serving();
+    let client = fleet.client();
+    let file = fleet.scratch().file("second.yaml", &fleet.spec("second"));
+    let file = file.display().to_string();
+    for args in [
+        &["status"][..],
+        &["apply", &file, "--wait", "30s", "--yes"],
+        &["rollback", &first, "--yes"],
+    ] {
+        let mut terminal = Terminal::start_with_term("dumb", &client, 80, args);
+        assert!(terminal.wait_exit().success(), "{:?}", terminal.lines());
+        let raw_output = terminal.raw_output();
+        assert!(!raw_output.contains(&0x1b), "{}", String::from_utf8_lossy(&raw_output));
+    }
+    let mut top = Terminal::start_with_term("dumb", &client, 80, &["top"]);
+    assert_eq!(top.wait_exit().code(), Some(2));
+    let output = top.lines().join(" ");
+    assert!(
+        output.contains("TERM=dumb") && output.contains("--output json"),
+        "{output}"
+    );
+}
+
+#[test]
+#[ignore = "needs root"]
+fn plan_exit_code_reports_changes() {
+    let (fleet, _) = Fleet::start_serving();
+    let client = fleet.client();
+    let plan = |spec: &str, options: &[&str]| {
+        let file = fleet
+            .scratch()
+            .file("spec.yaml", spec)
+            .display()
+            .to_string();
+        client.run(&[&["plan", &file][..], options].concat())
+    };
+    let (same, other) = (fleet.spec("first"), fleet.spec("second"));
+    plan(&same, &["--exit-code"]).expect_code(0);
+    plan(&other, &["--exit-code"]).expect_code(5);
+    plan(&other, &["--exit-code", "--output", "json"]).expect_code(5);
+    plan(&other, &[]).expect_code(0);
+    plan("version: 9\n", &["--exit-code"]).expect_code(2);
+    // A usage error exits with 2 even if an argument is spelled `check`. Only the `check` command itself exits with 3
+    // (UNKNOWN).
+    client
+        .run(&["node", "drain", "check", "--wrong"])
+        .expect_code(2);
+    client.run(&["check", "upp"]).expect_code(3);
+}

@@ -1,0 +1,165 @@
+//! Terminal safety: untrusted text is escaped, and destructive commands ask for confirmation.
+
+use std::time::Duration;
+
+use hafleet_api::v1;
+use hafleet_tests::backend::BackendServer;
+use hafleet_tests::client::CommandOutput;
+use hafleet_tests::fleet::FLEET_TIMEOUT;
+use hafleet_tests::terminal::{CTRL_D, Terminal};
+use hafleet_tests::{Fleet, wait_for, wait_until};
+
+/// Control sequences that would set the window title, clear the screen and reverse the text direction.
+const CONTROL_SEQUENCES: &str = "\u{1b}]0;owned\u{7}\u{9b}2J\u{202e}";
+/// [`CONTROL_SEQUENCES`] as the CLI prints them.
+const ESCAPED_SEQUENCES: &str = "\\u001b]0;owned\\u0007\\u009b2J\\u202e";
+
+/// A spec that serves no clients.
+const EMPTY_SPEC: &str = "version: 1\n";
+
+#[track_caller]
+fn assert_no_control_characters(finished: &CommandOutput) {
+    let text = format!("{}{}", finished.stdout, finished.stderr);
+    let is_interpreted = |character: char| {
+        let is_whitespace = ['\n', '\t'].contains(&character);
+        (character.is_control() && !is_whitespace) || character == '\u{202e}'
+    };
+    assert!(!text.contains(is_interpreted), "{text:?}");
+}
+
+/// Starts a single-node fleet whose server `s2` responds to health checks with [`CONTROL_SEQUENCES`].
+fn fleet_with_hostile_server() -> (Fleet, BackendServer) {
+    let fleet = Fleet::builder().nodes(1).start();
+    let response = format!("HTTP/1.1 500 {CONTROL_SEQUENCES}\r\nContent-Length: 0\r\n\r\n");
+    let address = ([10, 77, 0, 1], 8103).into();
+    let server = BackendServer::start_with_response(fleet.outside(), address, response, Duration::ZERO);
+    let spec = format!(
+        "{}      - {{ name: s2, address: 10.77.0.1, port: 8103 }}\n    \
+         health_check: {{ type: http, path: /, interval: 200ms, fall: 1 }}\n",
+        fleet.spec("first")
+    );
+    let file = fleet.scratch().file("spec.yaml", &spec);
+    let args = ["apply", &file.display().to_string(), "-m", CONTROL_SEQUENCES];
+    fleet.client().run(&args).expect_code(0);
+    wait_for("the health check fails", FLEET_TIMEOUT, || {
+        let servers = fleet.client().run(&["servers"]).expect_code(0);
+        let is_down = servers.stdout.contains("DOWN");
+        is_down.then_some(()).ok_or(servers)
+    });
+    (fleet, server)
+}
+
+#[test]
+#[ignore = "needs root"]
+fn untrusted_text_is_escaped() {
+    let (fleet, _server) = fleet_with_hostile_server();
+    let client = fleet.client();
+    client
+        .run(&["server", "maint", "app/s0", "-m", CONTROL_SEQUENCES])
+        .expect_code(0);
+    client
+        .run(&["node", "drain", "n1", "-m", CONTROL_SEQUENCES])
+        .expect_code(0);
+    for args in [
+        &["dns", "release", CONTROL_SEQUENCES][..],
+        &["node", "drain", CONTROL_SEQUENCES],
+        // The CLI rejects this one before it contacts an agent.
+        &["server", "drain", CONTROL_SEQUENCES],
+    ] {
+        let rejected = client.run(args);
+        assert_ne!(rejected.code, Some(0), "{rejected}");
+        assert_no_control_characters(&rejected);
+    }
+    for (args, is_shown) in [
+        (&["status"][..], true),
+        (&["nodes"], true),
+        (&["node", "show"], true),
+        (&["servers"], true),
+        (&["overrides"], true),
+        (&["audit"], true),
+        (&["spec", "history"], true),
+        (&["check", "up", "app"], false),
+        (
+            &[
+                "query",
+                "lbs.map(lb, lb.servers.filter(s, has(s.last_chk)).map(s, s.last_chk))",
+            ],
+            true,
+        ),
+    ] {
+        let output = client.run(args);
+        assert_no_control_characters(&output);
+        assert!(!is_shown || output.stdout.contains(ESCAPED_SEQUENCES), "{output}");
+        assert_no_control_characters(&client.run(&[args, &["--output", "json"]].concat()));
+    }
+    let list = client.run(&["overrides", "--output", "json"]);
+    let list: v1::ListOverridesResponse = list.expect_code(0).json();
+    let comment = list.nodes[0].provenance.clone().unwrap_or_default().comment;
+    assert_eq!(comment, CONTROL_SEQUENCES, "JSON preserves the original text");
+
+    let mut screen = Terminal::start(&client, 160, &["top", "--interval", "200ms"]);
+    screen.wait_for_text("app/s2");
+    // Filter for the server, and open its last check result.
+    screen.press("/s2\r");
+    // HAProxy clears the result when the next check starts, so this needs retries.
+    wait_until("the last check result is shown", FLEET_TIMEOUT, || {
+        screen.press("\r");
+        screen.screen().contains("owned\\u0007")
+    });
+    screen.press("q");
+    assert!(screen.wait_exit().success());
+    let raw_output = String::from_utf8_lossy(&screen.raw_output()).into_owned();
+    let sequences = ["\u{1b}]0;", "\u{9b}", "\u{202e}"];
+    assert!(
+        !sequences.iter().any(|command| raw_output.contains(command)),
+        "{raw_output:?}"
+    );
+}
+
+#[test]
+#[ignore = "needs root"]
+fn destructive_commands_prompt_only_on_a_terminal() {
+    let (fleet, first) = Fleet::start_serving();
+    let client = fleet.client_for(1);
+    let empty = fleet.scratch().file("empty.yaml", EMPTY_SPEC);
+    let empty = empty.display().to_string();
+    let apply = ["apply", empty.as_str()];
+    let port_warning = "clients lose port 8080, the servers of app";
+    let answer_prompt =
+        |args: &[&str], warning: &str, keys: &str| Terminal::run_with_confirmation(&client, args, warning, keys);
+    for refusal in ["n\n", "\n", CTRL_D] {
+        assert_eq!(answer_prompt(&apply, port_warning, refusal), Some(3), "{refusal:?}");
+    }
+    // Without an argument, the node that receives the request would leave.
+    let leave = ["node", "leave"];
+    assert_eq!(answer_prompt(&leave, "n1 leaves the fleet", "n\n"), Some(3));
+
+    // Taking out one of two servers needs no confirmation, but taking out the last one does.
+    let runs_without_prompt = |args: &[&str]| Terminal::start(&client, 200, args).wait_exit().success();
+    assert!(runs_without_prompt(&["server", "maint", "app/s0", "--wait"]));
+    let last_server_warning = "clients lose the last server of app that serves";
+    for args in [
+        &["server", "drain", "app/s1"][..],
+        &["server", "weight", "app/s1", "0"],
+        &["server", "set", "app/s1", "weight=0"],
+        &["server", "remove", "app/s1"],
+    ] {
+        assert_eq!(answer_prompt(args, last_server_warning, "n\n"), Some(3), "{args:?}");
+    }
+    assert!(runs_without_prompt(&["server", "ready", "app/s0", "--wait"]));
+    assert_eq!(fleet.spec_revision(1), first);
+    assert!(runs_without_prompt(&["server", "remove", "app/s0"]));
+
+    // The command proceeds after a `y` or with `--yes`. JSON output and scripts never prompt.
+    assert_eq!(answer_prompt(&apply, port_warning, "y\n"), Some(0));
+    let rollback = ["rollback", first.as_str()];
+    client.run(&rollback).expect_code(0);
+    assert!(runs_without_prompt(&[&apply[..], &["--yes"]].concat()));
+    client.run(&rollback).expect_code(0);
+    assert!(runs_without_prompt(&[&apply[..], &["--output", "json"]].concat()));
+    client.run(&rollback).expect_code(0);
+    let script = client.run(&apply).expect_code(0);
+    script.expect_stderr(&["warning: clients lose port 8080", "--yes"]);
+    let left = client.run(&leave).expect_code(0);
+    left.expect_stderr(&["warning: n1 leaves the fleet", "--yes"]);
+}

@@ -1,0 +1,126 @@
+//! Traffic analysis: the fleet reports client errors, and attributes them to a change or a node.
+
+use std::process::Command;
+use std::time::{Duration, Instant};
+
+use hafleet_api::v1::{Problem, problem};
+use hafleet_tests::fleet::{FLEET_TIMEOUT, committed_revision};
+use hafleet_tests::load::{Load, LoadPlan};
+use hafleet_tests::{Fleet, wait_for};
+
+/// Returns a spec that routes only the prefix `path`, to the server on `port`.
+fn spec_with_route(fleet: &Fleet, path: &str, port: u16) -> String {
+    let server = fleet.outside_address();
+    format!(
+        "version: 1\nfrontends:\n- name: web\n  binds: [{{address: node, port: 8080}}]\n  routes:\n\
+         \x20 - {{path_prefix: {path}, backend: app}}\nbackends:\n- name: app\n  servers:\n\
+         \x20 - {{name: s1, address: {server}, port: {port}}}\n"
+    )
+}
+
+/// Starts a steady stream of requests for `/` to all nodes.
+fn load(fleet: &Fleet) -> Load {
+    let targets = fleet.node_numbers().into_iter();
+    let targets = targets.map(|number| fleet.node(number).traffic_address()).collect();
+    Load::start(fleet.outside(), LoadPlan { targets, rate: 60 })
+}
+
+/// Waits until the problem `id` is present or absent, as `is_present` specifies.
+fn wait_problem(fleet: &Fleet, id: &str, is_present: bool) -> Option<Problem> {
+    let description = format!("{id} is reported: {is_present}");
+    wait_for(&description, FLEET_TIMEOUT + FLEET_TIMEOUT, || {
+        let status = fleet.status_of(1)?;
+        let reported = status.problems.iter().find(|problem| problem.id == id);
+        match reported.is_some() == is_present {
+            true => Ok(reported.cloned()),
+            false => Err(format!("{:?}", status.problems)),
+        }
+    })
+}
+
+#[test]
+#[ignore = "needs root"]
+fn change_that_breaks_routing_is_reported_and_rolled_back() {
+    let fleet = Fleet::builder().start();
+    let _server = fleet.start_servers([8101]);
+    let client = fleet.client();
+    let good = client.apply(&spec_with_route(&fleet, "/", 8101), &["--wait", "30s"]);
+    let good = committed_revision(&good);
+    let load = load(&fleet);
+    wait_for("all nodes have served requests", FLEET_TIMEOUT, || {
+        let query = "lbs.all(lb, sum(lb.frontends.map(f, f.hrsp_2xx)) > 100)";
+        let result = client.run(&["query", query]);
+        match result.stdout.trim() {
+            "true" => Ok(()),
+            _ => Err(result),
+        }
+    });
+
+    let options = ["--wait", "60s", "--rollback-on-failure"];
+    let bad = client.apply(&spec_with_route(&fleet, "/shop", 8101), &options);
+    assert_eq!(bad.code, Some(1), "{bad}");
+    assert!(bad.stderr.contains("no route"), "{bad}");
+    assert!(
+        bad.stderr.contains(&format!("rolled back to {good}")),
+        "{bad}"
+    );
+    wait_problem(&fleet, "requests-unanswered", false);
+
+    // The server does not listen, and there is no health check to detect that.
+    let bad = client.apply(&spec_with_route(&fleet, "/", 8199), &options);
+    assert_eq!(bad.code, Some(1), "{bad}");
+    assert!(bad.stderr.contains("backend app"), "{bad}");
+    wait_problem(&fleet, "requests-unanswered", false);
+
+    // A change that does not affect clients passes.
+    let harmless = format!("{}# said otherwise\n", spec_with_route(&fleet, "/", 8101));
+    client.apply(&harmless, &options).expect_code(0);
+
+    // Without `--rollback-on-failure`, status reports the problem and an operator has to roll back.
+    let typo_spec = spec_with_route(&fleet, "/shop", 8101);
+    let typo_revision = committed_revision(&client.apply(&typo_spec, &["--wait", "30s"]));
+    let reported = wait_problem(&fleet, "requests-unanswered", true).expect("a problem");
+    assert_eq!(reported.level(), problem::Level::Critical, "{reported:?}");
+    assert_eq!(reported.subject, "web");
+    assert!(reported.cause.contains(&typo_revision), "{reported:?}");
+    let command: Vec<_> = reported.next_step.split(' ').skip(1).collect();
+    assert_eq!(command[0], "rollback", "{reported:?}");
+    client.run(&command).expect_code(0);
+    wait_problem(&fleet, "requests-unanswered", false);
+    drop(load);
+}
+
+#[test]
+#[ignore = "needs root"]
+fn identifies_the_node_whose_connect_failures_are_hidden_by_retries() {
+    let fleet = Fleet::builder().start();
+    let _server = fleet.start_servers([8101]);
+    let client = fleet.client();
+    let spec = spec_with_route(&fleet, "/", 8101);
+    client.apply(&spec, &["--wait", "30s"]).expect_code(0);
+    let load = load(&fleet);
+
+    let faulty_namespace = fleet.node(3).namespace();
+    let nft = |rule: &str| faulty_namespace.output(Command::new("nft").arg(rule));
+    nft("add table ip sick");
+    nft("add chain ip sick out { type filter hook output priority 0; }");
+    nft(
+        "add rule ip sick out tcp dport 8101 tcp flags syn numgen random mod 100 < 5 reject with tcp reset",
+    );
+    let started = Instant::now();
+    let reported = wait_problem(&fleet, "lb-worse", true).expect("a problem");
+    let elapsed = started.elapsed();
+    assert!(elapsed < Duration::from_secs(60), "reported after {elapsed:?}");
+    assert_eq!(reported.node_ids, ["n3"], "{reported:?}");
+    assert_eq!(reported.next_step, "hafleet node drain n3");
+
+    let outcome = load.stop();
+    assert!(
+        outcome.failed() * 100 < outcome.sent,
+        "retries should hide the failures: {outcome}"
+    );
+    assert!(
+        outcome.percentile(50.0) < Duration::from_secs(1),
+        "{outcome}"
+    );
+}

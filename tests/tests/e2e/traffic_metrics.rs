@@ -1,0 +1,245 @@
+//! Connection, request and error counts agree across all interfaces, even after a reload.
+
+use std::io::{Read as _, Write as _};
+use std::net::{SocketAddr, TcpStream};
+use std::path::Path;
+use std::process::Command;
+use std::time::Duration;
+
+use hafleet_api::v1;
+use hafleet_tests::backend::BackendServer;
+use hafleet_tests::fleet::FLEET_TIMEOUT;
+use hafleet_tests::request::{RequestError, KeepAliveConnection};
+use hafleet_tests::statsd::Statsd;
+use hafleet_tests::{Fleet, wait_for};
+use serde_json::Value;
+
+/// The ports of the HTTP frontend and the TCP frontend.
+const PORTS: [u16; 2] = [8080, 8081];
+
+/// Returns a spec with both frontends. `/app` succeeds, `/never` times out, and other paths match no route.
+fn spec(fleet: &Fleet, marker: &str) -> String {
+    let server = fleet.outside_address();
+    let [web, plain] = PORTS;
+    format!(
+        "version: 1\ndefaults: {{timeouts: {{client: 10m, server: 10m, http_keep_alive: 10m}}}}\nfrontends:\n\
+         - name: web\n  binds: [{{address: node, port: {web}}}]\n  routes:\n\
+         \x20 - {{path_prefix: /app, backend: app}}\n  - {{path_prefix: /never, backend: never}}\n\
+         \x20 raw: [http-response set-header x-marker {marker}]\n\
+         - {{name: plain, mode: tcp, binds: [{{address: node, port: {plain}}}], default_backend: echo}}\n\
+         backends:\n\
+         - {{name: app, servers: [{{name: s1, address: {server}, port: 8101}}]}}\n\
+         - {{name: echo, mode: tcp, servers: [{{name: s1, address: {server}, port: 8101}}]}}\n\
+         - {{name: never, timeouts: {{server: 15s}}, servers: [{{name: s1, address: {server}, port: 8102}}]}}\n"
+    )
+}
+
+/// Requests `path` from node `number` and returns the open connection.
+fn connect_and_request(fleet: &Fleet, number: usize, port: u16, path: &str) -> Result<KeepAliveConnection, RequestError> {
+    let target = (fleet.node(number).address(), port).into();
+    let mut connection = KeepAliveConnection::open(fleet.outside(), target)?;
+    connection.get(path)?;
+    Ok(connection)
+}
+
+/// Fetches `path` from the HTTP listener of node 1 with the client certificate in `identity`.
+fn fetch_page(fleet: &Fleet, identity: &Path, path: &str) -> String {
+    let mut curl = Command::new("curl");
+    curl.args(["-s", "-k", "--max-time", "20", "--cert"])
+        .arg(identity.join("cert.pem"))
+        .arg("--key")
+        .arg(identity.join("key.pem"))
+        .arg(format!("https://{}:7443/{path}", fleet.node(1).address()));
+    fleet.outside().output(&mut curl)
+}
+
+/// Parses the number that follows `prefix`, such as `1,204`.
+fn number_after(text: &str, prefix: &str) -> Option<f64> {
+    let (_, rest) = text.split_once(prefix)?;
+    let end = rest.find(|c: char| !c.is_ascii_digit() && !".,".contains(c))?;
+    rest[..end].replace(',', "").parse().ok()
+}
+
+/// Returns the connections, requests and errors in the dashboard row of node `id`.
+fn dashboard_row(page: &str, id: &str) -> Option<[f64; 3]> {
+    let (_, row) = page.split_once(&format!("<th scope=\"row\">{id}</th>"))?;
+    let mut cells = row.split("<td class=\"num").skip(1);
+    let mut next = || number_after(cells.next()?, ">");
+    Some([next()?, next()?, next()?])
+}
+
+/// The name of each interface, with the connections, requests and errors that it reports for node 1. Some interfaces
+/// omit some values.
+type Readings = Vec<(&'static str, [Option<f64>; 3])>;
+
+fn read_all_interfaces(fleet: &Fleet, identity: &Path, statsd: &Statsd) -> Readings {
+    let json = |args: &[&str]| -> Value {
+        let finished = fleet.client().run(&[args, &["--output", "json"]].concat());
+        serde_json::from_str(finished.stdout.trim()).unwrap_or_default()
+    };
+    let top = json(&["top", "--count", "1"]);
+    let top = |name: &str| top["nodes"][0][name].as_f64();
+    let query = json(&["query", "lbs.map(lb, [lb.connections, lb.errors])[0]"]);
+    let value = |index: usize| query[index].as_f64();
+    let detail = json(&["node", "show", "n1"]);
+    let detail: v1::NodeDetail = serde_json::from_value(detail).unwrap_or_default();
+    let connections = detail
+        .connections()
+        .map(|count| f64::from(u32::try_from(count).expect("a small count")));
+    let metrics = fetch_page(fleet, identity, "metrics");
+    let metric = |name: &str| {
+        number_after(
+            &metrics,
+            &format!("\nhafleet_client_{name}{{fleet=\"shop\",node=\"n1\"}} "),
+        )
+    };
+    let counted = |name: &str| Some(statsd.counter_total(&format!("hafleet.n1.{name}")));
+    let dashboard = dashboard_row(&fetch_page(fleet, identity, "fleet"), "n1");
+    vec![
+        ("top", [top("sessions"), None, top("errors")]),
+        ("query", [value(0), None, value(1)]),
+        ("node show", [connections, None, None]),
+        (
+            "dashboard",
+            [dashboard.map(|[connections, ..]| connections), None, None],
+        ),
+        (
+            "metrics",
+            [
+                metric("connections"),
+                metric("requests_total"),
+                metric("errors_total"),
+            ],
+        ),
+        (
+            "statsd",
+            [
+                statsd.gauge("hafleet.n1.current_connections"),
+                counted("requests"),
+                counted("errors"),
+            ],
+        ),
+    ]
+}
+
+#[test]
+#[ignore = "needs root"]
+fn all_interfaces_agree_across_a_reload() {
+    let fleet = Fleet::builder().settings(|settings| {
+        settings.extra_sections.push(format!(
+            "[http]\nlisten = \"{}:7443\"\ntls = true\ndashboard = true\n\n\
+             [statsd]\nreceivers = [\"127.0.0.1\"]\ninterval = \"1s\"\n",
+            settings.address
+        ));
+    });
+    let fleet = fleet.start();
+    let statsd = Statsd::start(fleet.node(1).namespace(), fleet.scratch());
+    let vic = fleet.ca().issue_user("vic", "viewer");
+    let _server = fleet.start_servers([8101]);
+    let slow_address: SocketAddr = (fleet.outside_address(), 8102).into();
+    let _slow_server = BackendServer::start_with_delay(fleet.outside(), slow_address, "late", Duration::from_secs(600));
+    fleet.wait_converged(&fleet.apply(1, &spec(&fleet, "first")));
+
+    let [web, plain] = PORTS;
+    let request = |number, port, path| connect_and_request(&fleet, number, port, path).expect("a response");
+    let old_connections: Vec<_> = (0..3).map(|_| request(1, plain, "/")).collect();
+    for _ in 0..30 {
+        request(1, web, "/app");
+    }
+    for _ in 0..10 {
+        // No route matches, so HAProxy generates the response.
+        assert_eq!(
+            connect_and_request(&fleet, 1, web, "/other").err(),
+            Some(RequestError::Status(503))
+        );
+    }
+    let start_slow_request = || {
+        let target = SocketAddr::from((fleet.node(1).address(), web));
+        let mut stream = fleet
+            .outside()
+            .run(|| TcpStream::connect(target))
+            .expect("HAProxy listens");
+        stream.set_read_timeout(Some(FLEET_TIMEOUT)).expect("a valid timeout");
+        stream
+            .write_all(b"GET /never HTTP/1.1\r\nHost: n1\r\nConnection: close\r\n\r\n")
+            .expect("the request is sent");
+        stream
+    };
+    let in_flight: Vec<_> = (0..4).map(|_| start_slow_request()).collect();
+    fleet.wait_converged(&fleet.apply(1, &spec(&fleet, "second")));
+    let new_connections = [
+        request(1, web, "/app"),
+        request(1, web, "/app"),
+        request(2, web, "/app"),
+    ];
+    // The old HAProxy process responds to these requests.
+    for mut stream in in_flight {
+        let mut response = String::new();
+        stream.read_to_string(&mut response).expect("a response");
+        assert!(response.starts_with("HTTP/1.1 504"), "{response}");
+    }
+
+    let expected = [5.0, 49.0, 14.0];
+    wait_for("all interfaces agree", FLEET_TIMEOUT, || {
+        let readings = read_all_interfaces(&fleet, &vic, &statsd);
+        let is_correct = |(_, values): &(_, [Option<f64>; 3])| {
+            let values = values.iter().zip(expected);
+            values.clone().any(|(value, _)| value.is_some())
+                && values
+                    .clone()
+                    .all(|(value, expected)| value.is_none_or(|value| value == expected))
+        };
+        readings.iter()
+            .all(is_correct)
+            .then_some(())
+            .ok_or(format!("{readings:?}"))
+    });
+    let check = fleet.client().run(&["check", "connections"]).expect_code(0);
+    assert!(
+        check.stdout.contains("OK - 6 connections on 3 load"),
+        "{check}"
+    );
+    let drain = ["node", "drain", "n1", "--wait", "2s", "-m", "kernel"];
+    let drain = fleet.client().run(&drain).expect_code(4);
+    drain.expect_stderr(&["5 connections are left"]);
+    drop((old_connections, new_connections));
+}
+
+#[test]
+#[ignore = "needs root"]
+fn dashboard_totals_match_its_rows() {
+    let fleet = Fleet::builder().settings(|settings| {
+        let address = settings.address;
+        settings.extra_sections.push(format!(
+            "[http]\nlisten = \"{address}:7443\"\ntls = true\ndashboard = true\n"
+        ));
+    });
+    let fleet = fleet.start();
+    let vic = fleet.ca().issue_user("vic", "viewer");
+    let _server = fleet.start_servers([8101]);
+    fleet.wait_converged(&fleet.apply(1, &spec(&fleet, "first")));
+    wait_for("all nodes have reported traffic", FLEET_TIMEOUT, || {
+        for number in fleet.node_numbers() {
+            for _ in 0..5 * number {
+                // Ignore the results; the dashboard is checked for them below.
+                let _ = connect_and_request(&fleet, number, PORTS[0], "/app");
+                let _ = connect_and_request(&fleet, number, PORTS[0], "/other");
+            }
+        }
+        let page = fetch_page(&fleet, &vic, "fleet");
+        let rows: Option<Vec<_>> = ["n1", "n2", "n3"].iter().map(|id| dashboard_row(&page, id)).collect();
+        let rows = rows.filter(|rows| rows.iter().all(|[_, _, errors]| *errors > 0.0));
+        let Some(rows) = rows else {
+            return Err("some nodes have not reported yet");
+        };
+        for (name, column) in [("Requests", 1), ("Errors", 2)] {
+            let sum: f64 = rows.iter().map(|row| row[column]).sum();
+            let total = number_after(&page, &format!("{name} <b>")).expect("a total");
+            // Values of 10 and above are shown without decimals.
+            let tolerance = if sum < 10.0 { 0.051 } else { 0.51 };
+            assert!((sum - total).abs() < tolerance, "{name}: total {total} does not match {rows:?}");
+            assert!(rows.iter().all(|row| row[1] >= row[2]), "{rows:?}");
+        }
+        Ok(())
+    });
+}
